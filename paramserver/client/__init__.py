@@ -9,7 +9,7 @@ does, using this package). Start reading at `connect`, and then read `table` and
     vectors           linear algebra on the shards, for solvers
     values, results   the conversion of a user's arrays, and the results of pulls and pushes
     routing, retry    send a request to the slices' primaries, and retry it after a failure
-    window            limits the pushes that a handle has in flight
+    pushes, window    send an SSP, ASP or DiLoCo push, and limit those that a handle has in flight
     steps             pushes the partial sums of a BSP step, and waits for the step
     versions          makes a pull of a BSP table return one step from all slices
     rows              pulls rows, and lays out the rows of a push
@@ -30,7 +30,14 @@ if TYPE_CHECKING:
     from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until
     from paramserver.client.routing import GroupCall, Router, find_table
     from paramserver.client.run_config import cluster_flags, list_runs, read_run_config
-    from paramserver.client.steps import PartialSum, StepOutcome, StepPush, body_for
+    from paramserver.client.steps import (
+        MAX_ORDERING_DELAY,
+        Overlapped,
+        PartialSum,
+        Remote,
+        StepOutcome,
+        StepPush,
+    )
     from paramserver.client.sync import SyncSparseTable
     from paramserver.client.table import TableClient
     from paramserver.client.values import MAX_EXACT_INTEGER

@@ -96,7 +96,7 @@ async def wait_until_loaded(router: Router) -> None:
     deadline, fewest, furthest, backoff = Deadline(timeout), math.inf, 0, Backoff(factor=1.2)
     while True:
         replies = await router.send_to_all(
-            lambda call: call.request(CountUnloaded(name, call.refs))
+            lambda call: call.request(CountUnloaded(name, call.group.refs))
         )
         if not (unloaded := sum(reply.slices for reply in replies)):
             return

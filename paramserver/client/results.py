@@ -40,7 +40,7 @@ class PulledTable:
 
     def is_at_step(self, step: int) -> bool:
         """Return True if every slice holds the weights from the start of ``step``."""
-        return bool((self.steps == step).all())
+        return set(self.steps.tolist()) == {step}
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ class RetryState:
         self._source = source
         self._record = record
         self.deadline = deadline
-        self._backoff = Backoff()
+        self._backoff: Backoff | None = None  # until an attempt fails
         self._progressed = False
         self._failed_transfers = 0
 
@@ -69,7 +69,7 @@ class RetryState:
         be dead.
         """
         self.deadline = Deadline(self.deadline.timeout)
-        self._backoff.reset()
+        self._backoff = None
 
     def on_progress(self, size: int) -> None:
         """Record that ``size`` more bytes were transferred, and restart the deadline.
@@ -91,6 +91,7 @@ class RetryState:
         self._progressed = False
         if self.remaining < 2 * MIN_RETRY_DELAY:
             return False
+        self._backoff = self._backoff or Backoff()
         await self._source.wait_for_newer(
             self._source.view.map.revision, min(self._backoff.next(), self.remaining / 2)
         )

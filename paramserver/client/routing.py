@@ -25,6 +25,7 @@ from paramserver.errors import (
     WrongAttempt,
 )
 from paramserver.rpc import ConnectionPool, RequestMessage
+from paramserver.shard import Encoded
 from paramserver.shard.messages import SliceRef
 
 T = TypeVar("T")
@@ -34,17 +35,21 @@ MAX_LISTED = 20
 """The maximum number of table names in an error message."""
 
 
-@dataclass(frozen=True, slots=True)
 class SliceGroup:
     """Adjacent slices of a table that have the same primary, and so can share one request.
 
-    Together they cover the table's elements ``[start, stop)``.
+    Attributes:
+        entry: The table in the cluster map that the group is based on.
+        member: The primary.
+        indices: The slices, which together cover the table's elements ``[start, stop)``.
+        refs: The index and chain version of each slice, as a request lists them.
     """
 
-    member: Member
-    indices: tuple[int, ...]
-    start: int
-    stop: int
+    def __init__(self, entry: TableEntry, member: Member, indices: Sequence[int]) -> None:
+        self.entry, self.member, self.indices = entry, member, tuple(indices)
+        bounds = entry.spec.bounds
+        self.start, self.stop = bounds[indices[0]], bounds[indices[-1] + 1]
+        self.refs = [SliceRef(index, entry.chain_versions[index]) for index in indices]
 
 
 def group_slices(
@@ -67,10 +72,7 @@ def group_slices(
             runs[-1].append(index)
         else:
             runs.append([index])
-    return [
-        SliceGroup(members[chains[run[0]][0]], tuple(run), bounds[run[0]], bounds[run[-1] + 1])
-        for run in runs
-    ]
+    return [SliceGroup(entry, members[chains[run[0]][0]], run) for run in runs]
 
 
 def find_table(cluster_map: ClusterMap, name: str) -> TableEntry:
@@ -92,23 +94,18 @@ class GroupCall:
 
     Attributes:
         router: The table's router.
-        entry: The table in the cluster map that the attempt is based on.
         group: The slices and their primary.
         retry: The deadline, which the group's attempts share.
     """
 
     router: Router
-    entry: TableEntry
     group: SliceGroup
     retry: RetryState
 
-    @property
-    def refs(self) -> list[SliceRef]:
-        """The index and chain version of each slice in the group, as a request lists them."""
-        return [SliceRef(index, self.entry.chain_versions[index]) for index in self.group.indices]
-
-    def part(self, array: Floats) -> memoryview:
+    def part(self, array: Floats | Encoded) -> memoryview:
         """Return the group's range of ``array``, float32 [table size], as bytes and without a copy."""
+        if isinstance(array, Encoded):
+            return array.of(self.group.indices)
         return array[self.group.start : self.group.stop].data.cast("B")
 
     def request(
@@ -131,7 +128,7 @@ class GroupCall:
             timeout=timeout or min(self.retry.remaining, self.router.timeout),
             on_progress=self.retry.on_progress,
             into=into,
-            attempt=self.entry.attempt,
+            attempt=self.router.attempt,
         )
 
     def raise_if_moved(self) -> None:
@@ -141,7 +138,7 @@ class GroupCall:
         waiting".
         """
         newest = self.router.entry.chain_versions
-        if any(newest[index] != version for index, version in self.refs):
+        if any(newest[index] != version for index, version in self.group.refs):
             raise Moved(f"the chains of table {self.router.table!r} have changed")
 
 
@@ -169,7 +166,7 @@ class Router:
         entry = source.view.map.tables.get(table)
         self._stored = entry.storage if entry is not None and entry.attempt == attempt else None
         self._known: tuple[ClusterMap, TableEntry] | None = None
-        self._groups: dict[int, list[SliceGroup]] = {}  # of all slices in that map, by `arrays`
+        self._groups: dict[tuple[int, ...], list[SliceGroup]] = {}  # in that map; see `groups`
 
     def record_progress(self, size: int) -> None:
         """Add ``size`` bytes to `transferred`."""
@@ -216,13 +213,18 @@ class Router:
 
         The groups follow the primaries in the newest cluster map. ``arrays`` is the number of arrays
         that a request carries for each slice, which limits the size of a group.
+
+        Every step asks for the same groups, of all slices or of single ones, so those are cached.
         """
-        entry, members = self.entry, self.source.view.map.members
-        if slices is not None and len(slices) < entry.slices:
-            return group_slices(entry, members, sorted(slices), arrays)
-        if arrays not in self._groups:
-            self._groups[arrays] = group_slices(entry, members, range(entry.slices), arrays)
-        return self._groups[arrays]
+        entry = self.entry
+        some = sorted(slices) if slices is not None and len(slices) < entry.slices else None
+        key = (arrays,) if some is None else (arrays, len(some), *some)
+        if (groups := self._groups.get(key)) is None:
+            indices = range(entry.slices) if some is None else some
+            groups = group_slices(entry, self.source.view.map.members, indices, arrays)
+            if some is None or len(some) == 1:
+                self._groups[key] = groups
+        return groups
 
     async def wait_for_chain_version(self, chain_version: int) -> None:
         """Wait for a cluster map in which the table's chain version is at least ``chain_version``.
@@ -311,12 +313,12 @@ class Router:
         If the cluster map changes, the slices of a failed group are divided among their new primaries.
         """
         if len(groups) != 1:
-            tasks = (self._deliver(send, deadline, [group], arrays) for group in groups)
+            tasks = [self._deliver(send, deadline, [group], arrays) for group in groups]
             return [result for results in await gather_or_cancel(tasks) for result in results]
         group, retry = groups[0], RetryState(self.source, deadline, self.record_progress)
-        while groups == [group]:
+        while True:
             try:
-                return [await send(GroupCall(self, self.entry, group, retry))]
+                return [await send(GroupCall(self, group, retry))]
             except (Moved, UnknownTable, WrongAttempt) as rejection:
                 if not await retry.backoff():
                     raise DeadlineExceeded(
@@ -328,4 +330,6 @@ class Router:
                 if not await retry.backoff():
                     raise
             groups = self.groups(group.indices, arrays)
-        return await self._deliver(send, retry.deadline, groups, arrays)
+            if [other.member for other in groups] != [group.member]:
+                return await self._deliver(send, retry.deadline, groups, arrays)
+            (group,) = groups

@@ -70,7 +70,7 @@ async def pull_rows(
             ]
             counts = tuple([part.stop - part.start for part in parts])
             reply = await call.request(
-                PullRows(table, call.refs, counts, step, zeros, in_step),
+                PullRows(table, call.group.refs, counts, step, zeros, in_step),
                 [k[p].data.cast("B") for k, p, n in zip(keys, parts, counts, strict=True) if n],
                 into=[
                     w[p].data.cast("B") for w, p, n in zip(weights, parts, counts, strict=True) if n
@@ -117,7 +117,7 @@ class RowPayload:
             )
         self._rows = [(block, slice_offsets(block.keys, slices)) for block in rows]
 
-    def split(self, group: SliceGroup, bounds: Sequence[int]) -> list[SliceGroup]:
+    def split(self, group: SliceGroup) -> list[SliceGroup]:
         """Split a group of slices into smaller groups whose row gradients each fit in one request.
 
         The group is halved until each part has at most `MAX_REQUEST_BYTES` of rows, or only one slice.
@@ -127,8 +127,8 @@ class RowPayload:
         if not middle or size <= MAX_REQUEST_BYTES:
             return [group]
         halves = indices[:middle], indices[middle:]
-        groups = [SliceGroup(group.member, h, bounds[h[0]], bounds[h[-1] + 1]) for h in halves]
-        return [part for half in groups for part in self.split(half, bounds)]
+        groups = [SliceGroup(group.entry, group.member, half) for half in halves]
+        return [part for half in groups for part in self.split(half)]
 
     def of(self, group: SliceGroup) -> tuple[tuple[int, ...], list[memoryview]]:
         """Return the rows that belong to a group of slices, for one request.

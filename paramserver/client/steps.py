@@ -6,29 +6,69 @@ collects the slices' sums of squares, and sends the norm back in a second reques
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
+import logging
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span
+from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span, gather_or_cancel
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
-from paramserver.cluster import TableEntry
+from paramserver.cluster import Member, TableEntry
 from paramserver.config import Rows, global_norm
-from paramserver.errors import DeadlineExceeded
+from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
 from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
+from paramserver.shard.replication.messages import PullBackup
 from paramserver_kernels.engine.magnitude import BOUND
+
+log = logging.getLogger(__name__)
 
 MAX_SUMS_BYTES = 64 * 1024 * 1024
 """The maximum bytes of partial sums in one request, which keeps it below the frame limit.
 
 If a push has more for one group of slices, its subtrees are divided among several requests.
 """
+MAX_OPEN_SLICES = 64
+"""The number of slices for whose step a push waits at a time; a connection limits its open requests.
+
+All workers push the slices in the same order, so they cannot wait for each other in a cycle.
+"""
+MAX_ORDERING_DELAY = 0.25
+"""The seconds for which a worker may hold back requests, so that more urgent bytes get its link."""
+
+
+@dataclass(slots=True)
+class Overlapped:
+    """What a push shares with the computations before and after it.
+
+    Attributes:
+        staged: For each slice that was sent ahead, the task that returns its token, or 0 if it failed.
+        on_weights: Called with a slice's index once it has the next step's weights, and with None if
+            weights that were announced in this way may be overwritten.
+    """
+
+    staged: dict[int, asyncio.Task[int]] = field(default_factory=dict)
+    on_weights: Callable[[int | None], None] = lambda _: None
+
+
+class Remote(NamedTuple):
+    """What a push needs if some primaries are on other hosts than its worker.
+
+    Attributes:
+        host: The worker's host.
+        overlapped: See `Overlapped`.
+        stage: Stages a body at the given replica of a slice; see `WorkerTable.stage`.
+    """
+
+    host: str | None
+    overlapped: Overlapped
+    stage: Callable[[int, int, Sequence[memoryview], Member], Awaitable[int]]
 
 
 class PartialSum(NamedTuple):
@@ -92,7 +132,10 @@ class StepPush:
     waits for A's. To break this cycle, A notices that X's chain version has changed and sends X its
     sums again, and B does the same for Y.
 
-    See `WorkerTable.push_sums` for the arguments.
+    A primary normally gets one request for all its adjacent slices. A ``remote`` push sends one for
+    each slice, in the order in which the forward pass needs them.
+
+    See `WorkerTable.push_sums` for the other arguments.
     """
 
     def __init__(
@@ -107,38 +150,46 @@ class StepPush:
         early: bool = False,
         learning_rate: float | None = None,
         rows_checked: bool = False,
+        remote: Remote | None = None,
     ) -> None:
-        self._router = router
-        self._sums = sorted(sums, key=lambda partial: partial.microbatches.start)
-        table, spec = router.table, router.entry.spec
-        self._into = into if spec.combine != "solver" else None
-        self._message = PushSums(
+        self._router, self._step, self._remote = router, step, remote
+        table, entry = router.table, router.entry
+        self._into = into if entry.spec.combine != "solver" else None
+        self._subtrees: list[Subtree] = []
+        self._values: list[Floats | Encoded] = []
+        self._rows: list[RowPayload] = []
+        bound, self._encoded = 0.0, False
+        for one in sorted(sums, key=lambda one: one.microbatches.start):
+            span = one.microbatches
+            self._subtrees.append(Subtree(span.start, span.stop, one.examples, one.weight))
+            self._values.append(one.encoded or one.values)
+            self._encoded |= one.encoded is not None
+            bound += math.inf if one.norm is None else one.norm
+            if one.rows:
+                self._rows.append(RowPayload(table, one.rows, entry.slices))
+        self._message = partial(
+            PushSums,
             table,
             *me,
             step,
             microbatches,
-            [
-                Subtree(span.start, span.stop, examples, weight)
-                for span, examples, _, weight, *_ in self._sums
-            ],
-            slices=[],
-            wait=LONG_POLL_FRACTION * router.timeout,
             early=early,
-            return_weights=self._into is not None,
-            measure=spec.optimizer.clip_norm is not None,
             learning_rate=learning_rate,
             rows_checked=rows_checked,
-            encoded=any(partial.encoded is not None for partial in sums),
-            bound=_bound(sums),
+            encoded=self._encoded,
+            bound=float(bound) if 0 <= bound < BOUND else None,
         )
-        self._rows = [RowPayload(table, s.rows, spec.slices) for s in self._sums if s.rows]
+        self._wait = LONG_POLL_FRACTION * router.timeout
+        self._clips = self._measure = entry.spec.optimizer.clip_norm is not None
+        self._norm: float | None = None  # of the step's gradient, once all squares have arrived
         self._bounded = False
         self._open: set[int] = set()
         self._provisional: dict[int, int] = {}  # chain versions of replies that preceded the commit
         self._delivered: set[SliceRef] = set()  # the slices whose primaries have the sums
-        self._squares: list[float | None] = [None] * spec.slices
+        self._unhelpful: set[SliceRef] = set()  # the slices whose backup here has failed to serve
+        self._squares: list[float | None] = [None] * entry.slices
         self._committed: list[int] = []
-        self._held = 0.0
+        self._held = 0.0  # the seconds for which the shard that replied last held its request
         self.result = PushResult()
         """Counts the slices to which the push was new, and the slices that already had it."""
 
@@ -148,13 +199,19 @@ class StepPush:
         If ``bounded`` is True, `DeadlineExceeded` is raised when the step is still open after the
         router's timeout. Otherwise the wait lasts for as long as the primaries keep responding.
         """
-        self._bounded, message = bounded, self._message
+        self._bounded = bounded
         while True:
             self._provisional.clear()
-            with contextlib.suppress(_ReplyOutdated):
-                if outcome := await self._router.unless(self._is_outdated, self._send_once()):
+            sending = self._send_once()
+            try:
+                if len(self._squares) == 1:  # after its only reply, the push waits for nobody
+                    return await sending
+                if outcome := await self._router.unless(self._is_outdated, sending):
                     return outcome
-            self._message = message
+            except _ReplyOutdated:
+                pass
+            if self._remote is not None:
+                self._remote.overlapped.on_weights(None)
 
     def _is_outdated(self, entry: TableEntry) -> bool:
         """Return True if another worker may be waiting for these sums at a new primary."""
@@ -162,51 +219,68 @@ class StepPush:
 
     async def _send_once(self) -> StepOutcome:
         self._open = set(range(len(self._squares)))
+        self._measure, self._norm = self._clips, None
         self._committed.clear()
         if self._into is not None:
             self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
-        held = await self._round()
+        await self._round()
+        held = self._held
         if self._open:
-            self._message = replace(self._message, measure=False, norm=global_norm(self._squares))
-            held += await self._round()
+            self._measure, self._norm = False, global_norm(self._squares)
+            await self._round()
+            held += self._held
         committed = min(self._committed)
         if self._into is not None:
             self._into.committed = committed
         return StepOutcome(committed, held, self.result.duplicate)
 
-    async def _round(self) -> float:
-        """Send the request to every slice whose step is still open, and wait for the replies.
+    def _round(self) -> Awaitable[object]:
+        """Send the request to every slice whose step is still open, and wait for the replies."""
+        router, remote = self._router, self._remote
+        if remote is None:
+            arrays = len(self._values) or 1
+            return router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
+        window = asyncio.Semaphore(MAX_OPEN_SLICES)
+        staging = [task for task in remote.overlapped.staged.values() if not task.done()]
 
-        Returns the seconds for which the shard that replied last held the request.
-        """
-        arrays = len(self._sums) or 1
-        await self._router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
-        return self._held
+        async def send(index: int) -> None:
+            async with window:
+                # The first layers are finished last, so they may still be being staged. If this host's
+                # slices closed their step now, their replication would compete with them for its link.
+                # Other hosts' slices do not wait, because those hosts' links may be idle already.
+                if staging and router.groups([index])[0].member.host == remote.host:
+                    await asyncio.wait(staging, timeout=MAX_ORDERING_DELAY)
+                await router.send_to_all(self._send_group, slices=[index])
+
+        return gather_or_cancel(map(send, sorted(self._open)))
 
     async def _send_group(self, call: GroupCall) -> None:
         """Send one primary its part of the sums, and poll it until the step closes.
 
         With global-norm clipping, polling also ends when the primary returns its sums of squares.
         """
-        group, retry, refs, held = call.group, call.retry, call.refs, 0.0
+        group, retry, remote, held = call.group, call.retry, self._remote, 0.0
         while True:
-            reply = await self._request(call, replace(self._message, slices=refs))
+            if remote is None:
+                reply = await self._request(call, self._into)
+            else:
+                reply = await self._request_remotely(call, remote)
             held += reply.held
             if reply.closed or reply.squares:
                 break
             if not self._bounded:
                 retry.restart()
             elif retry.deadline.remaining <= 0:
-                message, first = self._message, self._message.subtrees[0].start
+                table, first = self._router.table, self._subtrees[0].start
                 raise DeadlineExceeded(
-                    f"step {message.step} of table {message.table!r} is still missing microbatches "
+                    f"step {self._step} of table {table!r} is still missing microbatches "
                     f"after {self._router.timeout:g} s: push microbatch {first} again"
                 )
             call.raise_if_moved()
         self._held = held
-        if reply.committed <= self._message.step:
-            self._provisional.update(refs)
-            if (newest := self._router.entry) is not call.entry and self._is_outdated(newest):
+        if reply.committed <= self._step:
+            self._provisional.update(group.refs)
+            if (newest := self._router.entry) is not group.entry and self._is_outdated(newest):
                 raise _ReplyOutdated  # the new map has overtaken the reply
         for index, square in zip(group.indices, reply.squares, strict=False):
             self._squares[index] = square
@@ -214,55 +288,111 @@ class StepPush:
             self._open.difference_update(group.indices)
             self._committed.append(reply.committed)
             if self._into is not None and reply.versions:
-                self._record_weights(self._into, group.indices, reply.versions)
+                self._into.record_versions(group.indices, reply.versions)
+                if remote is not None:
+                    is_next = reply.versions[0].step == self._step + 1
+                    remote.overlapped.on_weights(group.indices[0] if is_next else None)
 
-    def _record_weights(
-        self, into: PulledTable, indices: Sequence[int], versions: Sequence[SliceVersion]
-    ) -> None:
-        into.record_versions(indices, versions)
+    async def _request(
+        self, call: GroupCall, into: PulledTable | None, staged: int = 0, handed: int = 0
+    ) -> PushSumsReply:
+        """Send a primary the sums that it lacks, and ask for the next weights if ``into`` is given.
 
-    async def _request(self, call: GroupCall, message: PushSums) -> PushSumsReply:
-        """Send one request to a primary. The sums are left out if the primary already has them."""
-        group, retry, timeout, refs = call.group, call.retry, self._router.timeout, message.slices
-        body = [body_for(call, partial.encoded or partial.values) for partial in self._sums]
-        rows: list[list[memoryview]] = []
-        if self._delivered.issuperset(refs):
-            message, body = replace(message, subtrees=[], staged=0), []
-        elif self._rows:
-            counts, rows = map(
-                list, zip(*(payload.of(group) for payload in self._rows), strict=True)
-            )
-            subtrees = [s._replace(rows=n) for s, n in zip(message.subtrees, counts, strict=True)]
-            message = replace(message, subtrees=subtrees)
-        size = max([sum(map(len, own)) for own in rows], default=0) + len(body[0]) if body else 0
-        count = max(MAX_SUMS_BYTES // max(size, 1), 1) if body else 0
-        if message.staged:
-            body = []
-        if len(body) > count:
-            message = replace(message, handed=0)  # its positions refer to all of the sums
-        while len(body) > count:
-            leading, rest = message.subtrees[:count], message.subtrees[count:]
-            ahead = replace(message, subtrees=leading, wait=0.0, return_weights=False)
-            await call.request(ahead, [*body[:count], *chain(*rows[:count])], timeout=timeout)
-            message, body, rows = replace(message, subtrees=rest), body[count:], rows[count:]
+        `PushSums` describes the tokens ``staged`` and ``handed``.
+        """
+        refs, timeout, wait = call.group.refs, self._router.timeout, self._wait
+        create = partial(self._message, slices=refs, measure=self._measure, norm=self._norm)
+        subtrees: list[Subtree] = []
+        body: list[memoryview] = []
+        if staged:
+            subtrees = self._subtrees
+        elif not self._delivered.issuperset(refs):
+            *leading, (subtrees, body) = self._portions(call)
+            for some, their_body in leading:
+                handed = 0  # its positions refer to all of the sums
+                await call.request(create(some, wait=0.0), their_body, timeout=timeout)
         if self._bounded:
-            timeout = min(timeout, retry.remaining + message.wait)
-            message = replace(message, wait=min(message.wait, retry.remaining))
-        into = [call.part(self._into.weights)] if self._into and message.return_weights else None
-        reply = await call.request(message, [*body, *chain(*rows)], into=into, timeout=timeout)
-        if message.subtrees:
+            remaining = call.retry.remaining
+            timeout, wait = min(timeout, remaining + wait), min(wait, remaining)
+        message = create(
+            subtrees, wait=wait, return_weights=bool(into), staged=staged, handed=handed
+        )
+        views = None if into is None else [call.part(into.weights)]
+        reply = await call.request(message, body, into=views, timeout=timeout)
+        if subtrees:
             self._delivered.update(refs)
             self.result.duplicates += reply.duplicates
             self.result.slices += len(refs) - reply.duplicates
         return reply
 
+    def _portions(self, call: GroupCall) -> list[tuple[list[Subtree], list[memoryview]]]:
+        """Return the subtrees and the body of each request for a group; see `MAX_SUMS_BYTES`."""
+        subtrees, dense = [*self._subtrees], [*map(call.part, self._values)]
+        rows, row_bytes = [], 0
+        for index, payload in enumerate(self._rows):
+            counts, buffers = payload.of(call.group)
+            subtrees[index] = subtrees[index]._replace(rows=counts)
+            rows.append(buffers)
+            row_bytes = max(row_bytes, sum(map(len, buffers)))
+        size = max(map(len, dense), default=0) + row_bytes
+        count = max(MAX_SUMS_BYTES // max(size, 1), 1)
+        return [
+            (subtrees[at : at + count], [*chain(dense[at : at + count], *rows[at : at + count])])
+            for at in range(0, len(dense) or 1, count)
+        ]
 
-def _bound(sums: Sequence[PartialSum]) -> float | None:
-    """Return an upper bound on the Euclidean norm of all ``sums``, if each has a finite one."""
-    bound = sum([math.inf if partial.norm is None else partial.norm for partial in sums], 0.0)
-    return float(bound) if 0 <= bound < BOUND else None
+    async def _request_remotely(self, call: GroupCall, remote: Remote) -> PushSumsReply:
+        """Make the `_request` for one slice with as few bytes between hosts as possible.
 
+        The weights come from a backup if that is on the worker's host and the primary is not. With
+        compression, only replicas on that host return weights, and the worker pulls the other slices.
+        """
+        (ref,), is_near = call.group.refs, call.group.member.host == remote.host
+        members = self._router.source.view.map.members
+        backups = [members[member] for member in self._router.entry.chains[ref.slice][1:]]
+        near = None if is_near else next((m for m in backups if m.host == remote.host), None)
+        backup = near if self._into is not None and ref not in self._unhelpful else None
+        into = None if backup is not None or (self._encoded and not is_near) else self._into
+        staged = handed = 0
+        if ref not in self._delivered and ref.slice in remote.overlapped.staged:
+            staged = await remote.overlapped.staged.pop(ref.slice)
+        elif ref not in self._delivered and self._encoded and near and near is backups[0]:
+            handed = await remote.stage(
+                ref.slice, self._step, [*map(call.part, self._values)], near
+            )
+        call.raise_if_moved()  # a peer that was removed meanwhile would not answer until the timeout
+        try:
+            reply = await self._request(call, into, staged, handed)
+        except NotStaged:
+            reply = await self._request(call, into)
+        if backup is None or not reply.closed:
+            return reply
+        if versions := await self._pull_backup(call, backup, ref):
+            return replace(reply, versions=versions)
+        if reply.committed > self._step:
+            self._unhelpful.add(ref)
+        # The primary may have died before it replicated the step. As long as the step counts as open,
+        # the push polls the primary, and follows the slice to its next one.
+        return replace(reply, closed=False, squares=[])
 
-def body_for(call: GroupCall, gradient: Floats | Encoded) -> memoryview:
-    """Return the bytes of ``gradient`` that belong to the slices that ``call`` addresses."""
-    return gradient.of(call.group.indices) if isinstance(gradient, Encoded) else call.part(gradient)
+    async def _pull_backup(
+        self, call: GroupCall, backup: Member, ref: SliceRef
+    ) -> list[SliceVersion]:
+        """Pull a slice's next weights from a backup; return their version, or nothing on failure."""
+        assert self._into is not None
+        router = self._router
+        if router.entry.chain_versions[ref.slice] != ref.chain_version:  # it may have been removed
+            return []
+        try:
+            reply = await router.pool.request(
+                backup.address,
+                PullBackup(router.table, ref, self._step + 1, self._wait),
+                timeout=router.timeout,
+                into=[call.part(self._into.weights)],
+                attempt=router.attempt,
+            )
+        except ParamserverError as error:
+            log.debug("cannot pull slice %s from its backup: %s", ref.slice, error)
+            self._unhelpful.add(ref)
+            return []
+        return reply.versions

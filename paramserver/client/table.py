@@ -8,18 +8,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from dataclasses import replace
 from functools import partial
-from itertools import chain
 from typing import Any
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
+from paramserver.client.pushes import NumberedPush
 from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
-from paramserver.client.steps import PartialSum, StepPush, body_for
+from paramserver.client.steps import PartialSum, StepPush
 from paramserver.client.values import check_integer, check_number, flatten, unflatten
 from paramserver.client.vectors import TableVectors
 from paramserver.client.versions import read_one_step
@@ -30,7 +29,6 @@ from paramserver.errors import (
     NotReady,
     RequestFailed,
     ShardFull,
-    StaleSequence,
     UserError,
 )
 from paramserver.shard import Encoded
@@ -38,9 +36,6 @@ from paramserver.shard.messages import (
     Initialize,
     Pull,
     PullReply,
-    Push,
-    PushedSlice,
-    PushReply,
     RoundRules,
 )
 
@@ -71,7 +66,7 @@ class TableClient:
 
     def __init__(self, router: Router, me: PeerId) -> None:
         self.name, self.router, self.me = router.table, router, me
-        self._window, self._ticket = PushWindow(), 0
+        self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
@@ -213,7 +208,7 @@ class TableClient:
         committed: list[int] = []
 
         async def send(call: GroupCall) -> None:
-            message = Pull(self.name, call.refs, step, uncommitted)
+            message = Pull(self.name, call.group.refs, step, uncommitted)
             reply = await self._request_weights(call, message, buffer.weights, approximate)
             if reply.ready:
                 buffer.record_versions(call.group.indices, reply.versions)
@@ -272,7 +267,7 @@ class TableClient:
         values = flatten(self.name, weights, self._spec)
 
         replies = await self.router.send_to_all(
-            lambda call: call.request(Initialize(self.name, call.refs), [call.part(values)]),
+            lambda call: call.request(Initialize(self.name, call.group.refs), [call.part(values)]),
             None if timeout is None else Deadline(timeout),
         )
         return sum(reply.initialized for reply in replies)
@@ -342,94 +337,24 @@ class TableClient:
         if learning_rate is not None:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
         payload = RowPayload(self.name, rows, count) if rows else None
-        refusals: dict[int, str] = {}  # by slice
         versions = computed_from or self._pulled or [0] * count
-        tickets: dict[int, int] = {}  # of the slices to which the push has been sent
         window = self._window
         sequence = await window.open()
-
-        async def send_part(call: GroupCall, whole: Sequence[int]) -> PushReply:
-            """Send the push to a group of slices, or a part of it, and wait until it is committed.
-
-            A shard rejects a push whose ticket is so old that it may have forgotten the push. If the
-            push cannot have been applied, it is repeated with a new ticket; see
-            `paramserver.shard.dedup`. The slices of the ``whole`` group share one ticket, because a
-            retry may divide them differently. It never merges groups.
-            """
-            group, chains = call.group, call.entry.chain_versions
-            if not (is_retry := whole[0] in tickets):
-                tickets.update(dict.fromkeys(whole, self._ticket))
-            for index in group.indices if is_retry else ():
-                refusals.pop(index, None)  # there may be room by now
-            counts, buffers = payload.of(group) if payload is not None else ((), [])
-            message = Push(
-                self.name,
-                *self.me,
-                sequence,
-                window.acknowledged_below,
-                scale,
-                [PushedSlice(at, chains[at], versions[at]) for at in group.indices],
-                ticket=tickets[whole[0]],
-                learning_rate=learning_rate,
-                rows=counts,
-                encoded=isinstance(values, Encoded),
-                rules=None if rules is None else rules(),
-            )
-            while True:
-                try:
-                    reply = await call.request(message, [body_for(call, values), *buffers])
-                    break
-                # Raising now would cancel the requests to other shards, and leave their outcome
-                # unknown.
-                except ShardFull as error:
-                    mask = int(error.detail["refused"], 16)
-                    refusals.update({at: error.text for at in group.indices if mask >> at & 1})
-                    return PushReply(True, 0, 0, 0)
-                except StaleSequence as error:
-                    ticket = error.detail.get("ticket", 0)
-                    if ticket <= message.ticket or (is_retry and error.detail["forgotten"]):
-                        raise
-                    tickets.update(dict.fromkeys(whole, ticket))
-                    message = replace(message, ticket=ticket)
-            self._ticket = max(self._ticket, reply.ticket)
-            while rules is not None and not reply.committed:
-                poll = replace(message, rules=rules(), poll=True)
-                polled = await call.request(poll, timeout=self.router.timeout)
-                reply = replace(reply, committed=polled.committed)
-                # The shard is responsive, so neither this push nor its worker is stuck.
-                call.retry.restart()
-                self.router.record_progress(1)
-                call.raise_if_moved()
-            if not reply.committed:
-                raise DeadlineExceeded(
-                    f"push {sequence} to table {self.name!r} is still in progress at "
-                    f"{group.member.name}, {group.member.address}"
-                )
-            return reply
-
-        async def send(call: GroupCall) -> list[PushReply]:
-            if payload is None:
-                return [await send_part(call, call.group.indices)]
-            replies = []
-            for part in payload.split(call.group, call.entry.spec.bounds):
-                replies.append(await send_part(replace(call, group=part), call.group.indices))
-                call.retry.deadline.restart()
-            return replies
-
-        result = PushResult()
+        push = NumberedPush(
+            self.me, window, sequence, values, versions, scale, learning_rate, payload, rules
+        )
         deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:
-            for reply in chain(*await self.router.send_to_all(send, deadline, slices=slices)):
-                result.add(reply)
+            await self.router.send_to_all(push.send, deadline, slices=slices)
             window.progressed_at = asyncio.get_running_loop().time()
         except (RequestFailed, NotReady) as error:
             window.fail_waiting(error)
             raise
         finally:
-            window.close(sequence)
-        if refusals:
+            window.close(push.sequence)
+        if refusals := push.refusals:
             raise ShardFull(refusals[min(refusals)], slices=sorted(refusals))
-        return result
+        return push.result
 
     async def push_microbatch(
         self, gradient: object, *, step: int, microbatch: int, examples: int = 1

@@ -207,7 +207,7 @@ class TableVectors:
 
         def ask(call: GroupCall) -> Awaitable[ComputeReply]:
             return call.request(
-                CombineVectors(self._table, 0, 0, call.refs, [], None, [], [], None)
+                CombineVectors(self._table, 0, 0, call.group.refs, [], None, [], [], None)
             )
 
         highest = max(reply.owner for reply in await self._router.send_to_all(ask))
@@ -235,7 +235,7 @@ class TableVectors:
                 table=self._table,
                 owner=self._owner,
                 request=self._request,
-                slices=call.refs,
+                slices=call.group.refs,
                 drop=self._dropped,
                 put=put[0] if put is not None else None,
                 combinations=[*combinations],

@@ -108,7 +108,7 @@ async def _hold(router: Router, search: StepSearch, reader: str, seconds: float)
     """Make all slices hold ``search.step`` for ``seconds``, and search for at most as long."""
 
     async def send(call: GroupCall) -> list[int]:
-        message = HoldStep(router.table, call.refs, search.step, reader, seconds)
+        message = HoldStep(router.table, call.group.refs, search.step, reader, seconds)
         return (await call.request(message)).steps
 
     deadline = Deadline(seconds)

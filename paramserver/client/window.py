@@ -23,10 +23,11 @@ class PushWindow:
     Attributes:
         opened: The number of pushes that have been given a number, and so the next push's number.
         progressed_at: The event loop time at which a push was last acknowledged.
+        ticket: The highest ticket that a shard has issued to the handle.
     """
 
     def __init__(self) -> None:
-        self.opened = 0
+        self.opened = self.ticket = 0
         self.progressed_at = -math.inf
         self._in_flight: dict[int, None] = {}  # oldest first
         self._waiting: deque[asyncio.Future[int]] = deque()

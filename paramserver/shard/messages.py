@@ -1,4 +1,4 @@
-"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94.
+"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94, and 203.
 
 A request lists each slice that it touches with that slice's chain version. A body concatenates the
 slices' float32 data in the order of ``slices``; in a push, a block of rows for each sparse table
@@ -265,10 +265,6 @@ class Push(RequestMessage[PushReply]):
             elements' rate if the table has any.
         rows: The number of rows in the body, for each sparse table.
         encoded: True if the gradient is compressed with the table's codec.
-        rules: If given, the gradient joins a DiLoCo round, and the shard replies without waiting for
-            it.
-        poll: True if the shard already has this push, and the request only waits for its DiLoCo round
-            to close. The request then has no body.
     """
 
     table: str
@@ -282,8 +278,38 @@ class Push(RequestMessage[PushReply]):
     learning_rate: RateValue | None = None
     rows: RowCounts = ()
     encoded: bool = False
-    rules: RoundRules | None = None
-    poll: bool = False
+
+
+@message(76)
+class JoinRound(RequestMessage[PushReply]):
+    """Add a worker's change of the weights to the open DiLoCo round of slices. Body: the change.
+
+    It is identified and deduplicated like a `Push`. The reply does not wait for the round, because that
+    would keep the body in the receive budget.
+    """
+
+    table: str
+    worker: Name
+    incarnation: int
+    sequence: Count
+    acknowledged_below: Count
+    slices: list[PushedSlice]
+    rules: RoundRules
+    ticket: Count = 0
+    encoded: bool = False
+
+
+@message(203)
+class AwaitRound(RequestMessage[PushReply]):
+    """Wait until the rounds of a `JoinRound` are committed, and close them if the ``rules`` say so."""
+
+    table: str
+    worker: Name
+    incarnation: int
+    sequence: Count
+    acknowledged_below: Count
+    slices: list[SliceRef]
+    rules: RoundRules
 
 
 @message(70)

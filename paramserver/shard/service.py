@@ -42,12 +42,14 @@ from paramserver.shard.dense.sums import HeldBodies, HeldBody, Staging
 from paramserver.shard.dense.transaction import StepTransaction, is_alone_at
 from paramserver.shard.holds import StepHolds
 from paramserver.shard.messages import (
+    AwaitRound,
     Evict,
     EvictReply,
     HeldSteps,
     HoldStep,
     Initialize,
     InitializeReply,
+    JoinRound,
     ListRows,
     Pull,
     PullReply,
@@ -70,12 +72,12 @@ from paramserver.shard.rounds.state import (
     closes_at,
     join_rounds,
     overtaken,
-    require_rounds,
+    slices_without,
 )
 from paramserver.shard.rows import requests as row_requests
 from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.store import SliceStore
-from paramserver.shard.table import ShardTable, TableReplication, require_writable
+from paramserver.shard.table import ShardTable, TableReplication
 from paramserver.shard.vectors.messages import CombineVectors, ComputeReply
 from paramserver.shard.vectors.operations import ComputeWork
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
@@ -424,21 +426,26 @@ class Shard:
         rows = row_requests.parse_push(table, slices, counts, body[size:]) if has_rows else []
         return np.frombuffer(body[:size], np.float32) if decoded is None else decoded, rows
 
+    def _after_decoding(
+        self,
+        request: Request[Push | JoinRound | PushSums],
+        count: int,
+        then: Callable[[Floats], HandlerResult],
+    ) -> HandlerResult:
+        """Decode the ``count`` compressed gradients of a request, and pass them to ``then``."""
+        table, slices = self._find(request, request.message.table, request.message.slices)
+        return compressed.after_decoding(self._applier, table, slices, count, request.body, then)
+
     @handles(Push)
     def _push(self, request: Request[Push]) -> HandlerResult:
-        message = request.message
-        if not message.encoded or (message.poll and message.rules is not None):
-            return self._decoded_push(request, None)
-        table, slices = self._find(request, message.table, message.slices)
-        then = partial(self._decoded_push, request)
-        return compressed.after_decoding(self._applier, table, slices, 1, request.body, then)
+        if request.message.encoded:
+            return self._after_decoding(request, 1, partial(self._decoded_push, request))
+        return self._decoded_push(request, None)
 
     def _decoded_push(self, request: Request[Push], decoded: Floats | None) -> HandlerResult:
         message = request.message
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
-        if message.rules is not None:
-            return self._push_to_round(request, table, slices, message.rules, decoded)
         gradient, rows = self._pushed(request, table, slices, [message.rows], decoded)
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
@@ -471,46 +478,49 @@ class Shard:
             ),
         )
 
-    def _push_to_round(
-        self,
-        request: Request[Push],
-        table: ShardTable,
-        slices: Sequence[Slice],
-        rules: RoundRules,
-        decoded: Floats | None,
-    ) -> HandlerResult:
-        """Add a DiLoCo push to its slices' open rounds or, if it is a poll, wait for these rounds.
+    @handles(JoinRound)
+    def _join_round(self, request: Request[JoinRound]) -> HandlerResult:
+        if request.message.encoded:
+            return self._after_decoding(request, 1, partial(self._decoded_join, request))
+        return self._decoded_join(request, None)
 
-        The shard keeps no timer for a round. A round whose time is up is closed by the next push or
-        poll.
-        """
+    def _decoded_join(self, request: Request[JoinRound], decoded: Floats | None) -> Response:
         message, now = request.message, asyncio.get_running_loop().time()
-        require_rounds(table)
-        require_writable(table, slices)
-        table.raise_if_paused(min(slice_.n for slice_ in slices))
-        worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
-        below = message.acknowledged_below
-        seen = table.dedup.check(worker, sequence, below)
-        new = [s for s in slices if not (seen.applied | seen.in_flight) >> s.index & 1]
-        if new and message.poll:
-            raise NotReady(f"push {sequence} of {worker} was lost with its round: send it again")
-        if new:
+        table, slices = self._find(request, message.table, message.slices)
+        worker = PeerId(message.worker, message.incarnation)
+        if new := slices_without(table, slices, message):
             table.dedup.raise_if_forgotten(worker, message.ticket)
             values, _ = self._pushed(request, table, slices, [()], decoded)
             if not is_finite(values):
                 table.rejected += 1
                 raise self._rejection(f"a push of {worker} contains NaN or infinity")
-            if earlier := overtaken(new, rules):
+            if earlier := overtaken(new, message.rules):
                 self._applier.submit(RoundWork(table, earlier))
             join_rounds(table, message, new, values, request.body, now)
         pulled = {ref.slice: ref.n for ref in message.slices}
         staleness = sum(max(s.n - pulled[s.index], 0) for s in new)
-        pending = PushReply(False, len(slices) - len(new), staleness, len(new), table.dedup.ticket)
+        reply = PushReply(False, len(slices) - len(new), staleness, len(new), table.dedup.ticket)
+        self._close_rounds(table, slices, message.rules)
+        return Response(reply)
+
+    def _close_rounds(self, table: ShardTable, slices: Sequence[Slice], rules: RoundRules) -> float:
+        """Close the slices' DiLoCo rounds that are due, and return the seconds until the next one is.
+
+        The shard keeps no timer for a round, so a round whose time is up waits for the next request.
+        """
+        now = asyncio.get_running_loop().time()
         times = {s: closes_at(s.round, rules, now) for s in slices if s.round is not None}
         if due := [slice_ for slice_, time in times.items() if time <= now]:
             self._applier.submit(RoundWork(table, due))
-        if not message.poll:  # waiting would keep the body in the receive budget
-            return Response(pending)
+        return min([time - now for time in times.values() if time > now], default=math.inf)
+
+    @handles(AwaitRound)
+    def _await_round(self, request: Request[AwaitRound]) -> HandlerResult:
+        message, below = request.message, request.message.acknowledged_below
+        table, slices = self._find(request, message.table, message.slices)
+        worker, sequence = PeerId(message.worker, message.incarnation), message.sequence
+        if slices_without(table, slices, message):
+            raise NotReady(f"push {sequence} of {worker} was lost with its round: send it again")
         mask = sum(1 << slice_.index for slice_ in slices)
 
         def has_ended() -> bool:
@@ -520,15 +530,13 @@ class Shard:
         def reply(ended: bool) -> HandlerResult:
             table.raise_if_stopped()
             if not ended or table.dedup.check(worker, sequence, below).applied & mask != mask:
-                return Response(pending)
+                return Response(PushReply(False, 0, 0, 0))
             return self._after_commit(
                 request, table, slices, lambda: Response(PushReply(True, 0, 0, 0))
             )
 
-        again = (
-            report_interval(rules.workers) / 2
-        )  # the next poll has the current number of workers
-        wait = min([again, *(time - now for time in times.values() if time > now)])
+        again = report_interval(message.rules.workers) / 2  # the next poll has the current rules
+        wait = min(again, self._close_rounds(table, slices, message.rules))
         return self._reply_when(request, table, has_ended, reply, wait)
 
     async def _applied_later(
@@ -592,9 +600,9 @@ class Shard:
             request.body = self._staged_body(request)
         if not message.encoded:
             return self._decoded_sums(request, None)
-        table, slices = self._find(request, message.table, message.slices)
-        count, then = len(message.subtrees), partial(self._decoded_sums, request)
-        return compressed.after_decoding(self._applier, table, slices, count, request.body, then)
+        return self._after_decoding(
+            request, len(message.subtrees), partial(self._decoded_sums, request)
+        )
 
     def _decoded_sums(self, request: Request[PushSums], decoded: Floats | None) -> HandlerResult:
         message, arrived = request.message, self._now()

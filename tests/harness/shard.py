@@ -25,6 +25,7 @@ from paramserver.shard.dense.pushes import SequencedPush
 from paramserver.shard.dense.steps import StepWork, accept_sums
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.messages import (
+    JoinRound,
     Push,
     PushedSlice,
     PushSums,
@@ -161,7 +162,7 @@ class FakeShard:
         versions = [PushedSlice(slice_.index, 7, slice_.n - missed) for slice_ in self.slices]
         for worker, (value, examples) in pushes.items():
             rules = RoundRules(examples, workers or len(pushes), 1, 0.0, 0.0)
-            message = Push("t", *worker, sequence, sequence, 1.0, versions, rules=rules)
+            message = JoinRound("t", *worker, sequence, sequence, versions, rules)
             values, body = np.full(SIZE, value, np.float32), np.empty(0, np.uint8)
             if (codec := self.table.codec) is not None:
                 parts = enumerate(np.split(values, codec.bounds[1:-1]))

@@ -97,7 +97,7 @@ class Policy:
         zeros = np.zeros(table.size, np.float32)
         await table.router.send_to_all(
             lambda call: call.request(
-                PushSums(NAME, "w", 1, step, 1, subtrees, call.refs, 1.0), [call.part(zeros)]
+                PushSums(NAME, "w", 1, step, 1, subtrees, call.group.refs, 1.0), [call.part(zeros)]
             ),
             slices=[0],
         )
@@ -203,7 +203,7 @@ def test_hold_of_a_vanished_reader_ends(sparse: bool) -> None:
         async def hold(seconds: float) -> None:
             reader = str(next(readers))
             await policy.table().router.send_to_all(
-                lambda call: call.request(HoldStep(NAME, call.refs, 0, reader, seconds))
+                lambda call: call.request(HoldStep(NAME, call.group.refs, 0, reader, seconds))
             )
             assert all(slice_.held for slice_ in policy.slices)
 

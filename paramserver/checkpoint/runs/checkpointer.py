@@ -252,7 +252,9 @@ class Checkpointer:
 
             async def poll(known: list[PendingFile]) -> TransferStatus:
                 nonlocal path
-                message = LoadSlices(table, transfer, folder, call.refs, stored, path, tuple(known))
+                message = LoadSlices(
+                    table, transfer, folder, call.group.refs, stored, path, tuple(known)
+                )
                 try:
                     status = await call.request(message, timeout=spec.timeout)
                 except (BadCheckpoint, StorageFailed):

@@ -14,7 +14,7 @@ from paramserver.base import Floats, PeerId
 from paramserver.errors import NonFinite, ParamserverError, Rejected
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.memory import allocate_resident
-from paramserver.shard.messages import Push, RoundRules
+from paramserver.shard.messages import AwaitRound, JoinRound, RoundRules
 from paramserver.shard.replication.messages import (
     MAX_ENCODED_PUSHES,
     DedupEntry,
@@ -23,20 +23,32 @@ from paramserver.shard.replication.messages import (
 )
 from paramserver.shard.rounds.outer_step import add_push, has_rounds
 from paramserver.shard.slice import LastUpdate, Round, Slice
-from paramserver.shard.table import ShardTable, Work
+from paramserver.shard.table import ShardTable, Work, require_writable
 from paramserver_kernels.errors import NotFinite
 
 PAST_ROUNDS = 8
 """The number of past rounds whose example counts a slice remembers, for `share_of`."""
 
 
-def require_rounds(table: ShardTable) -> None:
-    """Raise `Rejected` unless the table supports DiLoCo rounds."""
+def slices_without(
+    table: ShardTable, slices: Sequence[Slice], message: JoinRound | AwaitRound
+) -> list[Slice]:
+    """Return those of ``slices`` that have neither applied a push nor hold it in a round.
+
+    Raises:
+        Rejected, NotReady: The table has no rounds, or accepts no pushes now.
+        Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
+    """
     if not has_rounds(table.spec):
         raise Rejected(
             f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
             "momentum, without sparse tables"
         )
+    require_writable(table, slices)
+    table.raise_if_paused(min(slice_.n for slice_ in slices))
+    worker = PeerId(message.worker, message.incarnation)
+    seen = table.dedup.check(worker, message.sequence, message.acknowledged_below)
+    return [s for s in slices if not (seen.applied | seen.in_flight) >> s.index & 1]
 
 
 def overtaken(slices: Sequence[Slice], rules: RoundRules) -> list[Slice]:
@@ -50,7 +62,7 @@ def overtaken(slices: Sequence[Slice], rules: RoundRules) -> list[Slice]:
 
 def join_rounds(
     table: ShardTable,
-    message: Push,
+    message: JoinRound,
     new: Sequence[Slice],
     values: Floats,
     body: memoryview,
@@ -69,7 +81,6 @@ def join_rounds(
     Raises:
         OutOfMemory: Nothing was changed.
     """
-    assert message.rules is not None
     worker, examples = PeerId(message.worker, message.incarnation), message.rules.examples
     entry = DedupEntry(*worker, message.sequence, message.acknowledged_below, ticket=message.ticket)
     sync = message.rules.sync
@@ -93,7 +104,7 @@ def join_rounds(
 
 
 def _copy_encoded(
-    table: ShardTable, message: Push, rounds: dict[int, Round], body: memoryview
+    table: ShardTable, message: JoinRound, rounds: dict[int, Round], body: memoryview
 ) -> dict[int, Floats]:
     """Copy a compressed push's payloads by slice index, so that backups can replay the rounds.
 

@@ -67,7 +67,7 @@ class ReplicaRows:
 
         async def list_page(start: int, call: GroupCall) -> int | None:
             page = np.empty(MAX_LISTED_KEYS, np.uint64)
-            message = ListRows(router.table, call.refs, table, step, start)
+            message = ListRows(router.table, call.group.refs, table, step, start)
             reply = await call.request(message, into=[page.data.cast("B")])
             self._require_step(step, [reply.version])
             pages.append(page[: reply.count].copy())

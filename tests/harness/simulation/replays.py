@@ -12,6 +12,7 @@ from unittest import mock
 import numpy as np
 
 from paramserver.client.routing import GroupCall
+from paramserver.client.steps import StepPush
 from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
 from paramserver.shard.messages import SliceVersion
@@ -22,7 +23,6 @@ from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rounds.state import RoundWork
 from paramserver.shard.slice import Slice, SliceState
 from paramserver.shard.table import ShardTable
-from paramserver.training.worker.table import RemotePush
 
 FAULT_RATES = 0.0, 0.0, 0.0, 0.02, 0.1, 1.0
 """A seed's fraction of the replays whose result is wrong in the last bit of one element."""
@@ -48,7 +48,11 @@ class ReplayChecker:
     def installed(self) -> Iterator[None]:
         """Observe all steps, rounds, batches, and pulls from backups."""
         finish_round, finish_step = RoundWork.finish, StepWork.finish
-        replay_all, receive, pull = Replicator._replay, ReplicatedTable.receive, RemotePush._pull
+        replay_all, receive, pull = (
+            Replicator._replay,
+            ReplicatedTable.receive,
+            StepPush._pull_backup,
+        )
 
         def on_round(work: RoundWork, job: Job) -> None:
             finish_round(work, job)
@@ -76,7 +80,7 @@ class ReplayChecker:
             self._check_stored(table, batch)
             return is_acked
 
-        async def on_pull(push: RemotePush, call: GroupCall, *rest: Any) -> list[SliceVersion]:
+        async def on_pull(push: StepPush, call: GroupCall, *rest: Any) -> list[SliceVersion]:
             versions = await pull(push, call, *rest)
             self._events["pulls from a backup" if versions else "failed pulls from a backup"] += 1
             if versions:
@@ -90,7 +94,7 @@ class ReplayChecker:
             mock.patch.object(Replay, "_apply_round", self._faulty(Replay._apply_round)),
             mock.patch.object(Replicator, "_replay", on_replay),
             mock.patch.object(ReplicatedTable, "receive", on_receive),
-            mock.patch.object(RemotePush, "_pull", on_pull),
+            mock.patch.object(StepPush, "_pull_backup", on_pull),
         ):
             yield
 
@@ -128,11 +132,11 @@ class ReplayChecker:
             self._events["steps replayed with clipping"] += table.layout.spec.optimizer.clips
             self._events["pushes handed to a backup"] += any(s.token for s in update.encoded)
 
-    def _check_served(self, push: RemotePush, call: GroupCall) -> None:
+    def _check_served(self, push: StepPush, call: GroupCall) -> None:
         assert push._into is not None
-        (index,), step = call.group.indices, push._message.step + 1
+        (index,), step = call.group.indices, push._step + 1
         weights = bytes(call.part(push._into.weights))
-        states = self._states.get((push._message.table, call.entry.attempt, index, step), ())
+        states = self._states.get((call.router.table, call.router.attempt, index, step), ())
         if not any(state.startswith(weights) for state in states):
             self._fail(f"a backup served weights that slice {index} never had at step {step}")
 

@@ -18,6 +18,7 @@ import pytest
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker import learner
 from paramserver.base.arrays import Floats
+from paramserver.client.steps import StepPush
 from paramserver.shard import service
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.replication.replay import Replay
@@ -25,7 +26,7 @@ from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.gradients import StepGradients
-from paramserver.training.worker.table import RemotePush, WorkerTable
+from paramserver.training.worker.table import WorkerTable
 from tests.harness.cluster import Cluster, cluster, plan_of, recipe_of, train_reference, until
 from tests.harness.computes import StartTogether
 from tests.system.cluster.test_replicated_rounds import counted
@@ -63,7 +64,7 @@ def used(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     count(Staging, "put", "staged")
     count(Staging, "take", "taken")
     count(StepGradients, "_adopt_ahead", "started ahead")
-    count(RemotePush, "_pull", "asked a backup")
+    count(StepPush, "_pull_backup", "asked a backup")
     return counts
 
 
@@ -151,6 +152,7 @@ async def test_worker_stages_nothing_before_its_host_has_replicated_the_previous
         return result
 
     monkeypatch.setattr("paramserver.training.worker.table.MAX_ORDERING_DELAY", 30.0)
+    monkeypatch.setattr("paramserver.client.steps.MAX_ORDERING_DELAY", 30.0)
     monkeypatch.setattr(WorkerTable, "stage", staging)
     monkeypatch.setattr(Replicator, "_deliver", delivering)
     async with training(recipe_with(PLAIN), tmp_path, hold, both=2, hosts=2) as (_, task):

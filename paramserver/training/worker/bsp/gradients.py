@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from typing import NamedTuple, cast
 
 from paramserver.base import Floats, Span, aligned, precise_clock
-from paramserver.client import PartialSum
+from paramserver.client import Overlapped, PartialSum
 from paramserver.config import OVERFLOW_LOSS, Rows, Window, subtrees
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ARENA, is_referenced
@@ -25,7 +25,6 @@ from paramserver.training.worker.compute_thread import Examples
 from paramserver.training.worker.overlap import Overlap
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import SpeedMeter
-from paramserver.training.worker.table import Overlapped
 from paramserver.training.worker.trainer import Trainer
 
 MAX_INLINE_ADD = 1 << 19

@@ -15,7 +15,7 @@ from typing import TypeVar
 import numpy as np
 
 from paramserver.base import MIN_RETRY_DELAY, cancel_and_wait, precise_clock
-from paramserver.client import PartialSum
+from paramserver.client import Overlapped, PartialSum
 from paramserver.config import Window
 from paramserver.errors import NonFinite, StepNotOpen
 from paramserver.scheduler.messages import Calibrate, StepPlan, StepProgress
@@ -29,7 +29,6 @@ from paramserver.training.worker.bsp.gradients import (
 from paramserver.training.worker.bsp.machine import Share, StepEvent, StepMachine
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
-from paramserver.training.worker.table import Overlapped
 from paramserver.training.worker.trainer import Trainer
 
 log = logging.getLogger(__name__)

@@ -1,0 +1,122 @@
+"""Sends a numbered push, which is an SSP or ASP update or a part of a DiLoCo round, to the primaries.
+
+Retries reuse the push's number and ticket, so that the shards recognize them; see
+`paramserver.shard.dedup`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+from paramserver.base import Floats, PeerId
+from paramserver.client.results import PushResult
+from paramserver.client.routing import GroupCall
+from paramserver.client.rows import RowPayload
+from paramserver.client.window import PushWindow
+from paramserver.errors import DeadlineExceeded, ShardFull, StaleSequence
+from paramserver.shard import Encoded
+from paramserver.shard.messages import (
+    AwaitRound,
+    JoinRound,
+    Push,
+    PushedSlice,
+    PushReply,
+    RoundRules,
+)
+
+
+@dataclass(slots=True)
+class NumberedPush:
+    """One push, across all of its attempts. `TableClient.push_checked` describes the other fields.
+
+    Attributes:
+        sequence: The push's number, which is open in ``window``.
+        versions: The version of each slice from which ``values`` were computed.
+        result: Adds up the replies of the groups of slices that have succeeded.
+        refusals: The reason of each slice that had no room for the push's rows.
+    """
+
+    me: PeerId
+    window: PushWindow
+    sequence: int
+    values: Floats | Encoded
+    versions: Sequence[int]
+    scale: float
+    learning_rate: float | None
+    rows: RowPayload | None
+    rules: Callable[[], RoundRules] | None
+    result: PushResult = field(default_factory=PushResult)
+    refusals: dict[int, str] = field(default_factory=dict)
+    _tickets: dict[int, int] = field(default_factory=dict)  # of the slices that it was sent to
+
+    async def send(self, call: GroupCall) -> None:
+        """Send the push to a group of slices, and wait until it is committed."""
+        if self.rows is None:
+            self.result.add(await self._send_part(call, call.group.indices))
+            return
+        replies = []
+        for part in self.rows.split(call.group):
+            replies.append(await self._send_part(replace(call, group=part), call.group.indices))
+            call.retry.deadline.restart()
+        for reply in replies:
+            self.result.add(reply)
+
+    async def _send_part(self, call: GroupCall, whole: Sequence[int]) -> PushReply:
+        """Send the push to the slices of ``call``, which are some or all of the group ``whole``.
+
+        A shard rejects a push whose ticket is so old that it may have forgotten the push. If the push
+        cannot have been applied, it is repeated with a new ticket. The slices of the whole group share
+        one ticket, because a retry may divide them differently. It never merges groups.
+        """
+        group, tickets = call.group, self._tickets
+        if not (is_retry := whole[0] in tickets):
+            tickets.update(dict.fromkeys(whole, self.window.ticket))
+        for index in group.indices if is_retry else ():
+            self.refusals.pop(index, None)  # there may be room by now
+        counts, buffers = self.rows.of(group) if self.rows is not None else ((), [])
+        while True:
+            message = self._message(call, tickets[whole[0]], counts)
+            try:
+                reply = await call.request(message, [call.part(self.values), *buffers])
+                break
+            # Raising now would cancel the requests to other shards, and leave their outcome unknown.
+            except ShardFull as error:
+                mask = int(error.detail["refused"], 16)
+                self.refusals.update({at: error.text for at in group.indices if mask >> at & 1})
+                return PushReply(True, 0, 0, 0)
+            except StaleSequence as error:
+                ticket = error.detail.get("ticket", 0)
+                if ticket <= message.ticket or (is_retry and error.detail["forgotten"]):
+                    raise
+                tickets.update(dict.fromkeys(whole, ticket))
+        self.window.ticket = max(self.window.ticket, reply.ticket)
+        if self.rules is not None:
+            await self._await_round(call, self.rules)
+            return replace(reply, committed=True)
+        if not reply.committed:
+            raise DeadlineExceeded(
+                f"push {self.sequence} to table {message.table!r} is still in progress at "
+                f"{group.member.name}, {group.member.address}"
+            )
+        return reply
+
+    def _message(self, call: GroupCall, ticket: int, rows: tuple[int, ...]) -> Push | JoinRound:
+        header = call.router.table, *self.me, self.sequence, self.window.acknowledged_below
+        slices = [PushedSlice(*ref, self.versions[ref.slice]) for ref in call.group.refs]
+        encoded = isinstance(self.values, Encoded)
+        if self.rules is not None:
+            return JoinRound(*header, slices, self.rules(), ticket, encoded)
+        return Push(*header, self.scale, slices, ticket, self.learning_rate, rows, encoded)
+
+    async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:
+        """Poll a primary until it has committed the DiLoCo round that this push has joined."""
+        router, committed = call.router, False
+        header = router.table, *self.me, self.sequence, self.window.acknowledged_below
+        while not committed:
+            poll = AwaitRound(*header, call.group.refs, rules())
+            committed = (await call.request(poll, timeout=router.timeout)).committed
+            # The shard is responsive, so neither this push nor its worker is stuck.
+            call.retry.restart()
+            router.record_progress(1)
+            call.raise_if_moved()
