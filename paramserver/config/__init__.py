@@ -108,7 +108,7 @@ if TYPE_CHECKING:
         RateValue,
         rate_at,
     )
-    from paramserver.config.spec.reduction import children, is_subtree, siblings, subtrees
+    from paramserver.config.spec.reduction import SumTree, children, is_subtree, subtrees
     from paramserver.config.spec.rows import (
         DEFAULT_ROW_SLICES,
         KEY_BYTES,

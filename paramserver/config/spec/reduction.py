@@ -17,9 +17,12 @@ The shard adds [2, 3) to B's [3, 4) and then adds the two halves, which gives 0 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable
+from typing import Generic, TypeVar
 
 from paramserver.base import Span
+
+T = TypeVar("T")
 
 
 def subtrees(span: Span, microbatches: int) -> list[Span]:
@@ -50,21 +53,6 @@ def children(subtree: Span) -> tuple[Span, Span]:
     return Span(subtree.start, middle), Span(middle, subtree.stop)
 
 
-def siblings(subtree: Span, microbatches: int) -> Iterator[tuple[Span, Span]]:
-    """Yield the sibling and the parent of each node on the way from ``subtree`` to the root.
-
-    A sum is only ever added to that of its sibling. This fixes the order of the additions.
-    """
-    size = 1 << (len(subtree) - 1).bit_length()
-    while len(subtree) < microbatches:
-        start = (subtree.start & -size) ^ size
-        if start < microbatches:  # otherwise the sibling is cut off
-            sibling = Span(start, min(start + size, microbatches))
-            subtree = Span(min(start, subtree.start), max(sibling.stop, subtree.stop))
-            yield sibling, subtree
-        size *= 2
-
-
 def is_subtree(span: Span, microbatches: int) -> bool:
     """Return True if the range of microbatches ``span`` is a node of the reduction tree.
 
@@ -74,3 +62,60 @@ def is_subtree(span: Span, microbatches: int) -> bool:
         return False
     size = 1 << (len(span) - 1).bit_length()
     return span.start % size == 0 and span.stop == min(span.start + size, microbatches)
+
+
+class SumTree(Generic[T]):
+    """Adds the sums of subtrees in the order of the reduction tree, whatever their order of arrival.
+
+    Attributes:
+        sums: The sums of disjoint subtrees that wait for their siblings, by their first microbatch.
+            Once all microbatches have arrived, ``sums[0]`` is the total.
+    """
+
+    def __init__(self) -> None:
+        self.sums: dict[int, T] = {}
+        self._stops: dict[int, int] = {}
+
+    def covers(self, subtree: Span) -> bool:
+        """Return True if all microbatches of a subtree have arrived."""
+        start = subtree.start
+        while self._stops.get(start, 0) < subtree.stop:
+            if not start:
+                return False
+            start &= start - 1  # where the next larger subtree around it may start
+        return True
+
+    def remove_within(self, subtree: Span) -> list[T]:
+        """Remove and return the sums of the parts of a subtree that is not covered."""
+        removed, inside = [], range(subtree.start, subtree.stop)
+        for start in inside if len(inside) < len(self.sums) else [*self.sums]:
+            if start in inside and start in self.sums:
+                del self._stops[start]
+                removed.append(self.sums.pop(start))
+        return removed
+
+    def add(self, subtree: Span, value: T, microbatches: int, combine: Callable[[T, T], T]) -> int:
+        """Store the sum of a subtree, and replace siblings by their parent for as long as possible.
+
+        Args:
+            subtree: A subtree of which no microbatch is stored; see `covers` and `remove_within`.
+            value: Its sum.
+            microbatches: The number of microbatches in the step.
+            combine: Adds the sums of a left and a right sibling.
+
+        Returns:
+            The key in `sums` of the sum that now includes ``value``.
+        """
+        start, stop = subtree.start, subtree.stop
+        size = 1 << (stop - start - 1).bit_length()
+        while stop - start < microbatches:
+            other = (start & -size) ^ size
+            if other < microbatches:  # otherwise the sibling is cut off
+                if self._stops.get(other) != min(other + size, microbatches):
+                    break
+                sibling = self.sums.pop(other)
+                value = combine(value, sibling) if start < other else combine(sibling, value)
+                start, stop = min(start, other), max(stop, self._stops.pop(other))
+            size *= 2
+        self.sums[start], self._stops[start] = value, stop
+        return start

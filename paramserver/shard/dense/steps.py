@@ -235,17 +235,19 @@ class StepWork(Work):
         self._payloads: list[Payload] = []
         for slice_ in slices:
             sums = slice_.sums
-            if sums.is_complete and _can_apply(table, slice_):
+            if not sums.is_complete:
+                if bodies.over_limit or sums.has_additions:
+                    self._open.append(slice_)
+            elif _can_apply(table, slice_):
                 sums.closing = True
                 table.blocked.pop(slice_.index, None)
                 self._closing.append(slice_)
-                continue
-            if sums.is_complete:
+            else:
                 table.blocked[slice_.index] = slice_
-            if sums.is_complete and table.spec.optimizer.clip_norm is not None:
-                self._measuring[slice_] = []
-            elif bodies.over_limit or (sums.has_additions and not sums.is_complete):
-                self._open.append(slice_)
+                if table.spec.optimizer.clip_norm is not None:
+                    self._measuring[slice_] = []
+                elif bodies.over_limit:
+                    self._open.append(slice_)
         self.wakes_waiters = bool(self._closing or self._measuring)
 
     def __repr__(self) -> str:
@@ -263,9 +265,9 @@ class StepWork(Work):
     def prepare(self) -> Job:
         """Return the job that adds the sums, and passes complete steps to the table's payloads."""
         table, kinds = self.table, payloads_of(self.table.spec)
-        closing = [slice_ for slice_ in self._closing if table.holds(slice_)]
+        closing = [*filter(table.holds, self._closing)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
-        measuring = [slice_ for slice_ in self._measuring if table.holds(slice_)]
+        measuring = [*filter(table.holds, self._measuring)]
         still_open += measuring
         optimizer = table.spec.optimizer
         first_pass = measuring if optimizer.clip_norm is not None else closing
@@ -274,7 +276,7 @@ class StepWork(Work):
         if any(kind.owns_total for kind in kinds) or optimizer.clip_value is not None:
             for slice_ in first_pass:
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
-        adding = [slice_.sums for slice_ in (*still_open, *closing)]
+        adding = [slice_.sums for slice_ in (*still_open, *closing) if slice_.sums.has_additions]
         if sizes := [size for sums in adding for size in sums.buffer_sizes()]:
             # There is a sum besides the next weights.
             table.buffers.capacity = max(table.buffers.capacity, 2 * len(table.slices))
@@ -288,7 +290,9 @@ class StepWork(Work):
             ops += clipping_ops(table, total, ranges, slice_.sums.divisor, squares)
         totals = [slice_.sums.take_total() for slice_ in closing]
         self._inputs += totals
-        return Job([*ops, *(op for payload in self._payloads for op in payload.plan(totals))])
+        for payload in self._payloads:
+            ops += payload.plan(totals)
+        return Job(ops)
 
     def release(self) -> None:
         """Free the partial gradient sums that this work has used as inputs."""

@@ -2,19 +2,12 @@
 
 Sums are added in the order of the tree in `paramserver.config.spec.reduction`, so the total does not
 depend on how the microbatches were grouped into pushes, or on the order in which those arrived.
-
-This order is what makes BSP reproducible, because floating-point addition is not associative. For
-example, let four microbatches have the float32 gradients 1e8, 1, -1e8 and 1. Added from left to
-right, they give 1. The tree computes (1e8 + 1) + (-1e8 + 1), which gives 0. Suppose that worker A
-sends the sums of microbatches 0-1 and of 2, and worker B sends that of 3. The slice does not add 2 to
-0-1, although both are there. It waits for 3, adds 2 + 3, and only then adds the two halves. A single
-worker would have done the same additions, so the total is 0 in both cases.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple, cast
 
@@ -22,7 +15,7 @@ import numpy as np
 
 from paramserver.base import Doubles, Floats, PeerId, Span
 from paramserver.cluster import STAGED_COPIES, TableEntry
-from paramserver.config import Combine, siblings
+from paramserver.config import Combine, SumTree
 from paramserver.shard.jobs import Sum
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.replication.messages import EncodedSum
@@ -160,7 +153,7 @@ class StepSums:
         weighted, self._fused = combine == "mean", combine == "update" and not clips
         self._buffer_size = 2 * size if weighted else size
         self._weighted = weighted
-        self._held: dict[int, SubtreeSum] = {}  # by first microbatch
+        self._tree = SumTree[SubtreeSum]()
         # The held sums that still have operands. This index spares each push a scan of all sums.
         self._unplanned: dict[int, SubtreeSum] = {}
         self.microbatches = self.received = self.examples = 0
@@ -170,7 +163,7 @@ class StepSums:
         self.learning_rate: float | None = None
 
     def __repr__(self) -> str:
-        return f"<StepSums: {self.received} of {self.microbatches} in {len(self._held)} sums>"
+        return f"<StepSums: {self.received} of {self.microbatches} in {len(self._tree.sums)} sums>"
 
     @property
     def is_complete(self) -> bool:
@@ -180,21 +173,16 @@ class StepSums:
     @property
     def divisor(self) -> float:
         """The divisor of a complete step's gradient: the step's total weight, or 1 if that is 0."""
-        return self._held[0].weight or 1.0
+        return self._tree.sums[0].weight or 1.0
 
     @property
     def rows(self) -> RowSums:
         """The summed gradients of the rows in a complete step."""
-        return self._held[0].rows
+        return self._tree.sums[0].rows
 
     def covers(self, subtree: Span) -> bool:
         """Return True if all microbatches of a subtree have arrived."""
-        start = subtree.start
-        while (held := self._held.get(start)) is None or held.span.stop < subtree.stop:
-            if not start:
-                return self.is_complete
-            start &= start - 1  # where the next larger subtree around it may start
-        return True
+        return self._tree.covers(subtree)
 
     def add(self, new: SubtreeSum, microbatches: int) -> None:
         """Store the gradient sum of a subtree of microbatches, replacing stored sums of parts of it.
@@ -203,65 +191,51 @@ class StepSums:
         microbatch is counted twice.
         """
         self.microbatches = microbatches
-        span = new.span
-        if len(span) > 1:
-            for start in [start for start in range(span.start, span.stop) if start in self._held]:
-                replaced = self._pop(start)
-                self.received -= len(replaced.span)
-                self.examples -= replaced.examples
-                replaced.free()
-        self.received += len(span)
+        for replaced in self._tree.remove_within(new.span):
+            self._unplanned.pop(replaced.span.start, None)
+            self.received -= len(replaced.span)
+            self.examples -= replaced.examples
+            replaced.free()
+        self.received += len(new.span)
         self.examples += new.examples
-        for other, above in siblings(span, microbatches):
-            if (sibling := self._held.get(other.start)) is None or sibling.span != other:
-                break
-            self._pop(other.start)
-            new = SubtreeSum(
-                above,
-                new.examples + sibling.examples,
-                new.weight + sibling.weight,
-                new.norm + sibling.norm,
-                operands=(new, sibling),
-                rows=tuple(map(add_lazily, new.rows, sibling.rows)),
-                encoded=new.encoded + sibling.encoded,
-            )
-        self._hold(new)
+        self._tree.add(new.span, new, microbatches, self._combine)
 
-    def _hold(self, held: SubtreeSum) -> None:
-        self._held[held.span.start] = held
-        if held.operands:
-            self._unplanned[held.span.start] = held
-
-    def _pop(self, start: int) -> SubtreeSum:
-        self._unplanned.pop(start, None)
-        return self._held.pop(start)
+    def _combine(self, left: SubtreeSum, right: SubtreeSum) -> SubtreeSum:
+        self._unplanned.pop(right.span.start, None)
+        parent = self._unplanned[left.span.start] = SubtreeSum(
+            Span(left.span.start, right.span.stop),
+            left.examples + right.examples,
+            left.weight + right.weight,
+            left.norm + right.norm,
+            operands=(left, right),
+            rows=tuple(map(add_lazily, left.rows, right.rows)),
+            encoded=left.encoded + right.encoded,
+        )
+        return parent
 
     @property
     def has_additions(self) -> bool:
         """True if gradient sums have arrived whose additions or copies `plan` has yet to schedule."""
-        return bool(self._unplanned)
+        return bool(self._unplanned and self._roots())
 
     def leave_requests(self) -> None:
         """Schedule copying gradient sums out of request buffers, so that these can be freed.
 
         The next call of `plan` returns the copy operations.
         """
-        for held in [held for held in self._held.values() if held.body is not None]:
-            totals = held.examples, held.weight, held.norm
-            self._hold(
-                SubtreeSum(
-                    held.span, *totals, operands=(held,), rows=held.rows, encoded=held.encoded
-                )
-            )
+        for start, held in self._tree.sums.items():
+            if held.body is not None:
+                copy = replace(held, values=None, body=None, operands=(held,))
+                self._tree.sums[start] = self._unplanned[start] = copy
 
-    def _roots(self) -> Iterable[SubtreeSum]:
+    def _roots(self) -> Collection[SubtreeSum]:
         """Return the sums that `plan` has to compute.
 
-        If the optimizer's kernel will do the step's last addition, these are the two operands of that
+        If the optimizer's kernel will do the step's last addition, these are among the operands of that
         addition rather than the total.
         """
-        if self.closing and self._fused and len(operands := self._held[0].operands) == 2:
-            return operands
+        if self.closing and self._fused and len(operands := self._tree.sums[0].operands) == 2:
+            return [operand for operand in operands if operand.operands]
         return self._unplanned.values()
 
     def buffer_sizes(self) -> list[int]:
@@ -311,7 +285,7 @@ class StepSums:
         The array stays valid until the caller frees the items of ``inputs``, to which this method may
         add one.
         """
-        total = self._held[0]
+        total = self._tree.sums[0]
         if total.body is not None:
             inputs.append(replace(total, body=total.body.acquire()))
         return cast(Floats, total.values)
@@ -321,13 +295,14 @@ class StepSums:
 
         If the optimizer is to do the last addition, the sum has two ``operands`` and no ``values``.
         """
-        return self._pop(0)
+        self._unplanned.clear()
+        return self._tree.sums.pop(0)
 
     def reset(self) -> None:
         """Free all gradient sums of the current BSP step, to be ready for the next step."""
-        for held in self._held.values():
+        for held in self._tree.sums.values():
             held.free()
-        self._held.clear()
+        self._tree = SumTree()
         self._unplanned.clear()
         self.microbatches = self.received = self.examples = 0
         self.closing = False

@@ -14,13 +14,14 @@ restored the total. The members are the workers that every check-in lists as liv
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import Span
-from paramserver.config import siblings
+from paramserver.config import SumTree
 from paramserver.errors import BadMessage, OutOfMemory, UserError
 from paramserver.rpc import size_class
 from paramserver.shard.dense.sums import HeldBody
@@ -69,7 +70,7 @@ class ReducedChunk:
     Attributes:
         size: The number of elements; 0 if the chunk gathers bytes.
         parts: The number of parts; 0 until the first contribution.
-        sums: Disjoint subtrees with their sums, by first part.
+        tree: The sums of the parts that have arrived.
         members: The ranks that every check-in has listed; None until the first.
         notes: The note of each rank that has checked in.
         restored: The total that each rank has restored.
@@ -81,7 +82,7 @@ class ReducedChunk:
 
     size: int
     parts: int = 0
-    sums: dict[int, tuple[Span, ChunkSum]] = field(default_factory=dict)
+    tree: SumTree[ChunkSum] = field(default_factory=SumTree)
     members: set[int] | None = None
     notes: dict[int, bytes] = field(default_factory=dict)
     restored: dict[int, ChunkSum] = field(default_factory=dict)
@@ -95,27 +96,17 @@ class ReducedChunk:
         """True if the total may be read."""
         return self.total is not None and not self.additions
 
-    def covers(self, span: Span) -> bool:
-        """Return True if all parts of a subtree have arrived."""
-        return any(s.start <= span.start and span.stop <= s.stop for s, _ in self.sums.values())
-
     def add(self, span: Span, new: ChunkSum, spare: Values | None, *, may_borrow: bool) -> None:
         """Store the sum of a subtree that is not covered, in place of any sums of parts of it.
 
-        A sum is only ever added to its sibling in the reduction tree, which fixes the order of the
-        additions. ``spare`` receives the result if that cannot stay where it is. It may stay in a
-        request body only if ``may_borrow``.
+        ``spare`` receives the result if that cannot stay where it is. It may stay in a request body
+        only if ``may_borrow``.
         """
-        for start in [start for start in self.sums if span.start <= start < span.stop]:
-            self.sums.pop(start)[1].release()
-        for other, above in siblings(span, self.parts):
-            if other.start not in self.sums or self.sums[other.start][0] != other:
-                break
-            _, sibling = self.sums.pop(other.start)
-            left, right = (new, sibling) if span.start < other.start else (sibling, new)
-            span, new = above, self._combine(left, right, spare)
-        keeps_body = may_borrow and len(span) < self.parts
-        self.sums[span.start] = span, new if keeps_body else self.own(new, spare)
+        for replaced in self.tree.remove_within(span):
+            replaced.release()
+        start = self.tree.add(span, new, self.parts, partial(self._combine, spare=spare))
+        if not may_borrow or self.tree.covers(Span(0, self.parts)):
+            self.tree.sums[start] = self.own(self.tree.sums[start], spare)
 
     def _combine(self, left: ChunkSum, right: ChunkSum, spare: Values | None) -> ChunkSum:
         if left.values is None or right.values is None:
@@ -141,8 +132,8 @@ class ReducedChunk:
         # An evicted worker may hold an older total, which the members have since replaced.
         if holders := [rank for rank in members if rank in self.restored]:
             self.total = self.restored[holders[0]]
-        elif self.parts and self.covers(Span(0, self.parts)):
-            self.total = self.sums[0][1]
+        elif self.parts and self.tree.covers(Span(0, self.parts)):
+            self.total = self.tree.sums[0]
             if not self.size:
                 notes = np.frombuffer(frame(self.notes[rank] for rank in members), np.uint8)
                 self.total = self._combine(self.total, ChunkSum(notes), None)
@@ -153,13 +144,13 @@ class ReducedChunk:
 
     def clear(self) -> None:
         """Free everything but the total."""
-        for _, term in self.sums.values():
+        for term in self.tree.sums.values():
             term.release()
-        self.sums, self.notes, self.restored = {}, {}, {}
+        self.tree, self.notes, self.restored = SumTree(), {}, {}
 
     def measure(self) -> int:
         """Return the bytes that the chunk holds."""
-        terms = [*(term for _, term in self.sums.values()), *self.restored.values()]
+        terms = [*self.tree.sums.values(), *self.restored.values()]
         terms += [self.total] if self.total is not None else []
         held = sum([term.values.nbytes for term in terms if term.values is not None])
         requests = 1 + len(terms) + len(self.notes)
@@ -214,7 +205,7 @@ class Reduction:
         """
         if chunk.parts not in (0, parts):
             raise BadMessage(f"the collective has {chunk.parts} parts, not {parts}")
-        if not chunk.covers(span):
+        if not chunk.tree.covers(span):
             spare, chunk.parts = self._spare(chunk), parts
             may_borrow = term.body is None or not term.body.bodies.over_limit
             if term.body is not None:

@@ -16,13 +16,14 @@ correctness.
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from paramserver.base import Floats, PeerId, Span
-from paramserver.config import children
+from paramserver.config import SumTree, is_subtree
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.dense.update_ops import Change, update_ops
@@ -152,10 +153,7 @@ class Replay:
         return checksum_of(self.new) == update.checksum
 
     def _apply_step(self, step: StepUpdate, runners: Runners, codec: CodecRunner) -> None:
-        gradient = self.source.payload[0]
-        if step.encoded:
-            sums = {Span(*s[:2]): p for s, p in zip(step.encoded, self.source.payload, strict=True)}
-            gradient = self._add_up(Span(0, step.encoded[-1].stop), sums, codec)
+        gradient = self._add_up(step.encoded, codec) if step.encoded else self.source.payload[0]
         slice_ = self.table.new_slice(self.index, 0)
         slice_.restore(self.old, self.n, self.n)
         slice_.bounded = True  # the old state is only read, so it needs no backup
@@ -163,15 +161,16 @@ class Replay:
         change.new_state = tuple(self.new[1:])
         Job(update_ops(self.table, [change])).run(runners)
 
-    def _add_up(self, subtree: Span, sums: dict[Span, Floats], codec: CodecRunner) -> Floats:
-        """Decode the sums within a subtree, and add them in the order of the reduction tree."""
-        if subtree in sums:
-            return self._decode(sums[subtree], codec)
-        if len(subtree) <= 1:
-            raise BadMessage(f"a step of slice {self.index} lacks microbatch {subtree.start}")
-        left, right = (self._add_up(child, sums, codec) for child in children(subtree))
-        with np.errstate(all="ignore"):
-            return np.add(left, right, out=left)
+    def _add_up(self, sums: Sequence[EncodedSum], codec: CodecRunner) -> Floats:
+        """Decode a step's sums, and add them in the order of the reduction tree."""
+        tree, microbatches, end = SumTree[Floats](), sums[-1].stop, 0
+        for (start, stop, *_), payload in zip(sums, self.source.payload, strict=True):
+            if start != end or not is_subtree(span := Span(start, stop), microbatches):
+                raise BadMessage(f"a step of slice {self.index} lacks microbatch {end}")
+            with np.errstate(all="ignore"):
+                tree.add(span, self._decode(payload, codec), microbatches, operator.iadd)
+            end = stop
+        return tree.sums[0]
 
     def _apply_round(self, round_: RoundUpdate, codec: CodecRunner) -> None:
         spec, size = self.table.spec, self.old[0].size

@@ -30,6 +30,15 @@ PAST_ROUNDS = 8
 """The number of past rounds whose example counts a slice remembers, for `share_of`."""
 
 
+def require_rounds(table: ShardTable) -> None:
+    """Raise `Rejected` unless the table supports DiLoCo rounds."""
+    if not has_rounds(table.spec):
+        raise Rejected(
+            f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
+            "momentum, without sparse tables"
+        )
+
+
 def slices_without(
     table: ShardTable, slices: Sequence[Slice], message: JoinRound | AwaitRound
 ) -> list[Slice]:
@@ -39,11 +48,7 @@ def slices_without(
         Rejected, NotReady: The table has no rounds, or accepts no pushes now.
         Evicted, StaleSequence: See `paramserver.shard.dedup.DedupLog.check`.
     """
-    if not has_rounds(table.spec):
-        raise Rejected(
-            f"table {table.name!r} has no rounds: they require ASP and plain SGD or Nesterov "
-            "momentum, without sparse tables"
-        )
+    require_rounds(table)
     require_writable(table, slices)
     table.raise_if_paused(min(slice_.n for slice_ in slices))
     worker = PeerId(message.worker, message.incarnation)

@@ -151,7 +151,9 @@ class Slices(RuleBasedStateMachine):
             kept = (slice_.current, *slice_.previous)
             arrays = [version.array for version in kept if version is not None]
             known |= {*map(address, (*arrays, *slice_.state))}
-            known |= {address(s.buffer) for s in slice_.sums._held.values() if s.buffer is not None}
+            known |= {
+                address(s.buffer) for s in slice_.sums._tree.sums.values() if s.buffer is not None
+            }
         known |= {address(array) for free in table.buffers._free.values() for array in free}
         if not {*map(address, self.memory.in_use())} <= known:
             gc.collect()  # a raised exception may still reference some

@@ -2,21 +2,32 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from paramserver.base.spans import Span
-from paramserver.config.spec.reduction import children, is_subtree, siblings, subtrees
+from paramserver.config.spec.reduction import SumTree, children, is_subtree, subtrees
+
+
+def expression(node: Span) -> str:
+    return "({}+{})".format(*map(expression, children(node))) if len(node) > 1 else str(node.start)
 
 
 @pytest.mark.parametrize("microbatches", [1, 2, 3, 5, 8, 11, 17])
-def test_subtrees_and_parents(microbatches: int) -> None:
+def test_subtrees_and_parents(microbatches: int, rng: np.random.Generator) -> None:
     nodes = [Span(0, microbatches)]
     for node in nodes:
-        for child in children(node) if len(node) > 1 else ():
-            (other,) = {*children(node)} - {child}
-            above = [(other, node), *siblings(node, microbatches)]
-            assert [*siblings(child, microbatches)] == above
-            nodes.append(child)
+        nodes += children(node) if len(node) > 1 else ()
+    for _ in range(20):
+        tree, arrived = SumTree[str](), set[int]()
+        for index in [*rng.permutation(range(1, len(nodes))), 0]:
+            node = nodes[index]
+            assert tree.covers(node) == arrived.issuperset(range(node.start, node.stop))
+            if not tree.covers(node):
+                tree.remove_within(node)
+                tree.add(node, expression(node), microbatches, "({}+{})".format)
+                arrived.update(range(node.start, node.stop))
+        assert tree.sums == {0: expression(nodes[0])}
     for start in range(microbatches + 1):
         for stop in range(microbatches + 2):
             span = Span(start, stop)
