@@ -267,7 +267,8 @@ def secret_mismatch(
     if server_has:
         return AuthenticationFailed(
             f"{server} has a secret, and {client} was given none: give it the same file: copy "
-            f"{default} from the machine that started the cluster, or pass --secret-file FILE"
+            f"{default} from the machine that started the cluster, or pass --secret-file FILE, "
+            "which a loopback address always needs"
         )
     return AuthenticationFailed(
         f"{server} has no secret, and {client} was given one: leave out --secret-file "

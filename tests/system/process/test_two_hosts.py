@@ -139,7 +139,7 @@ def test_run_that_listens_needs_only_that_port(hosts: Hosts) -> None:
 def test_run_that_joins_finds_the_default_secret(hosts: Hosts) -> None:
     copy_script(hosts.home)
     hosts.coordinator()
-    hosts.run(hosts.b, "run", *JOIN, "--workers=1", "--output=out", "code/fit.py")
+    hosts.run(hosts.b, "run", *JOIN, *LISTEN, "--workers=1", "--output=out", "code/fit.py")
     assert_trained(hosts.home)
 
 
