@@ -11,8 +11,8 @@ from scripts.benchmarks.harness.reporter import Reporter
 
 ON_MANAGER = "{}"
 """The argument that ``scripts/manager`` replaces with the options that select its manager."""
-PACKAGES = {"ray": ["ray"], "spark": ["pyspark"], "slurm": []}
-PROGRAMS = {"spark": "java", "slurm": "slurmctld"}
+PACKAGES = {"ray": ["ray"], "spark": ["pyspark"], "slurm": [], "ssh": []}
+PROGRAMS = {"spark": "java", "slurm": "slurmctld", "ssh": "ssh"}
 
 
 def on_manager(manager: str, module: str, *arguments: str) -> list[str]:
@@ -28,6 +28,8 @@ def is_available(manager: str, reporter: Reporter) -> bool:
     path = os.pathsep.join([*os.get_exec_path(), "/usr/sbin"])
     if manager in PROGRAMS and shutil.which(PROGRAMS[manager], path=path) is None:
         missing.append(PROGRAMS[manager])
+    if manager == "ssh" and os.geteuid() != 0:
+        missing.append("the rights of root")
     if missing:
         reporter.note(f"{manager} is skipped: missing {', '.join(missing)}")
     return not missing
