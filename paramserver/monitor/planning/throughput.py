@@ -230,6 +230,8 @@ class _Costs:
         trips = 1 + (exchange.compressed and exchange.remote_pulls > 0)
         trips += clips and (exchange.slices if exchange.by_slice else exchange.primaries) > 1
         requests = trips * (exchange.share * exchange.slices if exchange.by_slice else 1)
+        if exchange.cluster.machines == 1 and spec.mode == "gradient" and not exchange.compressed:
+            requests = 0  # a lone peer applies its own steps, in bursts
         updates = timings.update + (exchange.pushes - 1) * timings.add
         decodes = min(exchange.pushes, 2)
         if exchange.served:  # the workers wait for the backups' replays too

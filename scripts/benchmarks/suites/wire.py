@@ -28,7 +28,7 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.cluster import client_role, create, pull, secret_of, shard_role
 
 SIZES = {"1KiB": 1 << 10, "1MiB": 1 << 20, "4MiB": 4 << 20, "16MiB": 16 << 20, "64MiB": 64 << 20}
-TLS_TARGET = 0.85
+TLS_TARGET, SMALL_PUSH_TARGET = 0.85, 0.2
 MAX_TRANSFERS = 1000
 BYTES_PER_ROUND = 128 << 20
 QUICK_BYTES_PER_ROUND = 4 << 20
@@ -54,11 +54,17 @@ def cases(prefix: str, *, quick: bool) -> list[Case]:
             "µs" if name == "1KiB" else "GB/s",
             1e-9 * size,
             {"kind": kind, "size": size},
-            TLS_TARGET if prefix and name != "1KiB" and kind != "applied" else None,
+            _target(kind, name, tls=bool(prefix)),
         )
         for kind in ("pull", "received", "applied")
         for name, size in list(SIZES.items())[: 2 if quick else None]
     ]
+
+
+def _target(kind: str, size: str, *, tls: bool) -> float | None:
+    if size == "1KiB":
+        return SMALL_PUSH_TARGET if kind != "pull" else None
+    return TLS_TARGET if tls and kind != "applied" else None
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:
@@ -109,7 +115,7 @@ class Ours:
             name = f"{'bsp' if bsp else 'asp'}-{size}"
             table = await create(self._client, name, self._size, bsp=bsp)
             self._tables[bsp, size] = table
-        self._table = table
+        self._table, self._worker = table, WorkerTable(table.router, table.me)
         self._pulled = PulledTable(TableSpec(size=self._size))
         self._gradient = aligned(self._size)
         self._gradient[:] = np.random.default_rng(1).random(self._size, np.float32)
@@ -134,8 +140,7 @@ class Ours:
     async def _push_step(self) -> None:
         """Push all of step 0. Only the first push, which is not timed, updates the weights."""
         sums = [PartialSum(Span(0, 1), 1, self._gradient)]
-        worker = WorkerTable(self._table.router, self._table.me)
-        await worker.push_sums(sums, step=0, microbatches=1, into=None, early=True)
+        await self._worker.push_sums(sums, step=0, microbatches=1, into=None, early=True)
 
 
 class RawSocket:

@@ -54,7 +54,7 @@ def test_table_is_aligned_and_fits_100_columns() -> None:
     assert lines[0].startswith("wire: pushes and pulls ")
     assert max(len(line) for line in lines) <= 100
     header = next(line for line in lines if line.startswith("case"))
-    assert header.split() == ["case", "ours", "socket", "unit", "ratio", "spread"]
+    assert header.split()[:6] == ["case", "ours", "socket", "unit", "ratio", "spread"]
     for case in ("applied/1KiB", "pull/1KiB"):
         row = next(line for line in lines if line.startswith(case))
         _, ours, other, unit, ratio, *_ = row.replace(",", "").split()

@@ -57,7 +57,8 @@ def test_gradient_times_are_interpolated() -> None:
     assert [timings.gradient(n) for n in (0.5, 2, 6, 15, 20, 40)] == [1, 1, 1.5, 4, 6, 12]
 
 
-def test_one_machine_only_computes() -> None:
+def test_one_machine_only_computes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(throughput, "REQUEST_SECONDS", 1.0)
     prediction = predict(bsp(1), Cluster(1, 1, 2, colocated=True), Link(1.0, 1.0), TIMINGS)
     assert prediction == Prediction(100.0, 1.0, 0.0, "compute", 1000.0)
 
