@@ -137,6 +137,11 @@ class Applier:
         return queued.done
 
     @property
+    def is_idle(self) -> bool:
+        """True if no work is queued or running, so that no slice is in the middle of an update."""
+        return not self._queue and not self._unwritten
+
+    @property
     def writes_rows(self) -> bool:
         """True while deferred rows are being written. `published` is notified when that ends."""
         return bool(self._unwritten)

@@ -38,6 +38,8 @@ DEMOTED = -1
 
 No request has this version, so the slice is not served.
 """
+_FOREVER = object()
+"""Stands for a reader of the optimizer state that never lets go of it."""
 
 
 class Weights(NamedTuple):
@@ -152,8 +154,8 @@ class SliceState:
         self.state, self._state_views = state, set()
 
     def disown_state(self) -> None:
-        """Make an update copy the optimizer state, because it is in another process's memory."""
-        self._state_views.add("another process")
+        """Make an update copy the optimizer state, which is shared with another process."""
+        self._state_views.add(_FOREVER)
 
     @property
     def is_state_shared(self) -> bool:
@@ -162,6 +164,8 @@ class SliceState:
 
     def share_state(self) -> list[Floats]:
         """Return views of the optimizer state that no update changes. No update may be running."""
+        if _FOREVER in self._state_views:
+            return [*self.state]
         return [tracked_view(array, self._state_views) for array in self.state]
 
 

@@ -259,7 +259,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             )
             return
         self._update_reading(can_read)
-        self._update_watermark()
+        if self._watermark > 1 or self._receiver.arriving is not None:
+            self._update_watermark()
 
     def _update_watermark(self) -> None:
         """Let the kernel collect a large body in large pieces, which saves most wake-ups and reads.

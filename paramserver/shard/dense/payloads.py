@@ -121,6 +121,8 @@ class DenseWeights(Payload):
         """Publish the new weights."""
         for slice_, state in self._states.items():
             slice_.replace_state(state)
+            if self._table.shares_state(slice_):
+                slice_.disown_state()
         updates = {}
         for c, sums, payload, checksum in self._replayed:
             factors = c.scale, c.clip, c.learning_rate, c.state_scale

@@ -166,7 +166,7 @@ def build_batches(
         if size >= MAX_BODY_BYTES or entries >= MAX_ENTRIES:
             break
         if (issued := local.replica.next_batch(now)) is not None:
-            batches.append(_build(local, issued, dedup))
+            batches.append(_build(local, issued, dedup if local.primary is not None else None))
             more_bytes, more_entries = batches[-1].charge()
             size, entries = size + more_bytes, entries + more_entries
     return batches
@@ -232,8 +232,7 @@ def _only_update(source: SliceState, batch: Batch[Change]) -> LastUpdate | None:
 
 def _needs_weights(batch: Batch[Change]) -> bool:
     """Return True if a batch is a snapshot or contains a weight update."""
-    changed = any(entry is None or entry.kind is EntryKind.PUSH for entry in batch.changes)
-    return batch.prev_index is None or changed
+    return batch.prev_index is None or count_updates(batch.changes) > 0
 
 
 def _previous_needed(batch: Batch[Change]) -> int:

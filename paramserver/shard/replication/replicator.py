@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import NamedTuple
 
 from paramserver.base import (
@@ -291,12 +292,13 @@ class Replicator:
         ]
         if not due:
             return []
-        due.sort(key=lambda local: local.index)  # the order in which a forward pass needs them
-        primaries = [local for local in due if local.primary is not None]
-        batches: list[OutgoingBatch] = []
-        if len(primaries) < len(due):
-            batches = build_batches([r for r in due if r.primary is None], self._clock())
+        due.sort(key=attrgetter("index"))  # the order in which a forward pass needs them
         table = self._store.tables.get(replicated.name)
+        # Only an export of rows can fail, in which case the applier decides the table's fate.
+        if table and table.stopped is None and not table.spec.rows and self._applier.is_idle:
+            return build_batches(due, self._clock(), table.dedup)
+        batches = build_batches([r for r in due if r.primary is None], self._clock())
+        primaries = [local for local in due if local.primary is not None]
         if table is not None and table.stopped is not None:
             return batches + build_heartbeats(primaries, self._clock())
         if primaries and table is not None:
@@ -573,7 +575,7 @@ class Replicator:
         """Store a message's batches, and reply once the downstream replicas have them."""
         message, replicated = request.message, self._replicated(request)
         # Rows are copied anyway, and would only keep the sender's memory in use.
-        kept = None if any(batch.rows for batch in message.batches) else request.retain_floats()
+        kept = None if replicated.layout.spec.rows else request.retain_floats()
         shared = kept is not None
         payloads = replicated.split_body(message.batches, kept or request.floats())
         waiting: dict[int, Callable[[], bool]] = {}

@@ -113,9 +113,12 @@ class SliceReplica:
 
     def trim(self) -> None:
         """Free the latest update and the row logs once no reader or successor can need them."""
-        if not self.replica.backlog:
-            self.discard_update()
+        state, backlog = self.state, self.replica.backlog
+        if not backlog:
+            state.last_update = None
+        if state.rows is None:
+            return
         if self.primary is not None:
-            self.primary.trim_rows(self.replica.backlog)
-        elif self.backup.rows is not None:
-            self.backup.rows.trim(RETAINED_STEPS if self.backup.step else 0, self.replica.backlog)
+            self.primary.trim_rows(backlog)
+        else:
+            state.rows.trim(RETAINED_STEPS if state.step else 0, backlog)

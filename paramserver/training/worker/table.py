@@ -1,7 +1,7 @@
-"""A worker's handle to its run's table, and its BSP pushes to other hosts.
+"""A worker's handle to its run's table.
 
 The handle adds BSP sums and compression to the public one. A push to other hosts spares the link
-wherever it can.
+wherever it can; see `paramserver.client.steps`.
 
 With two replicas, a peer sends its gradient to the other primaries, the sums of its own slices to their
 backups, and its slices' weights to the workers that have no replica on their host. For ``W`` peers and
