@@ -292,9 +292,8 @@ class Applier:
         for optimizer in table.optimizers:
             runner = self._optimizers.pop(optimizer, None)
             if runner is None:
-                runner, inline = await loop.run_in_executor(
-                    self._thread, self._on_device, self._build, optimizer
-                )
+                build = partial(self._on_device, self._build, optimizer)
+                runner, inline = await loop.run_in_executor(self._thread, build)
                 if inline is not None:
                     self._inline_runners[optimizer] = inline
             self._optimizers[optimizer] = runner  # most recently used last
