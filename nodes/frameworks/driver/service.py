@@ -17,6 +17,7 @@ from nodes.frameworks.messages import (
     ScriptEnd,
     ScriptSetup,
 )
+from nodes.frameworks.project.copy import COPYING, RECEIVING
 from paramserver.base import LEAVE_TIMEOUT, Notifier, PauseAwareClock, echo
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, Unsupported
@@ -147,7 +148,8 @@ class ScriptService:
                 echo(
                     f"waiting for {names} to call prepare() ({now - started:.0f} s so far){status}"
                 )
-                notices += 1
+                has_started = not roster.status.startswith((RECEIVING, COPYING))
+                notices = notices + 1 if has_started else 0
                 # At the first notice, a correct script may still be importing its framework.
                 if roster.description is None and notices == 2:
                     echo(

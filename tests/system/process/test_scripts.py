@@ -19,7 +19,7 @@ SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
 EVERYWHERE = "<tests><scripts/benchmarks/tests>"
 TOOLS = (
     "awk bash cat chmod cksum cp dirname env find flock grep head mkdir mktemp mv readlink rm "
-    "tail touch"
+    "git tail touch"
 )
 
 FAKE_PYTHON = r"""
