@@ -9,8 +9,10 @@ track shard failovers: a worker resends its push until the step is committed. Se
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 
 from paramserver.base import PeerId, Span, pluralize, report_interval
 from paramserver.config import Window
@@ -24,7 +26,7 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_speeds,
 )
 from paramserver.scheduler.messages import AssignedWindow, StepPlan
-from paramserver.scheduler.state.journal import Journal
+from paramserver.scheduler.state.journal import MAX_EVENTS, Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import Statistics
@@ -34,6 +36,8 @@ LOOKAHEAD_REPORTS = 3
 """Steps are assigned this many report intervals ahead, so that one late report stalls nobody."""
 MAX_LOOKAHEAD = 512
 """Maximum number of steps that are assigned ahead."""
+MAX_OPEN_EPOCHS = MAX_EVENTS // 2
+"""Maximum number of epochs with assigned steps, so that one report cannot overflow the journal."""
 MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
 """Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
 more seconds, and they would finish faster by this factor.
@@ -158,6 +162,8 @@ class BspSteps:
         target = needed + (0 if self.spec.uses_solver else ahead)
         while self.horizon < target and (following := self._next_position()) is not None:
             epoch, start = following
+            if epoch >= self.epoch + MAX_OPEN_EPOCHS:
+                break
             self._grow_microbatches(stride, workers, now)
             stop = min(start + (target - self.horizon) * stride, self.spec.examples)
             window = Window(
@@ -312,9 +318,8 @@ class BspSteps:
 
     def _assignment(self, step: int) -> WindowAssignment | None:
         """Return the assignment that contains `step`, or None if that step is not open."""
-        if step < self.number:
-            return None
-        return next((item for item in self.assignments if step < item.window.end), None)
+        begun = bisect_right(self.assignments, step, key=attrgetter("window.step"))
+        return self.assignments[begun - 1] if self.number <= step < self.horizon else None
 
     def record(self, worker: Worker, step: int, index: int, sums: MetricSums) -> None:
         """Record a microbatch's metrics. Duplicates and closed steps are ignored.

@@ -39,12 +39,14 @@ def build_directive(run: Run, now: float) -> Directive:
     """Return the actions that the run currently needs from its driver, with the run's status."""
     pass_id, last = run.evaluations.pending_best, run.early_stopping.history.last
     saved, requested = run.checkpoints.number, run.checkpoints.requested
+    # With short epochs that keep improving, the driver may hear from the run only during validations.
+    is_training = run.phase in (Phase.TRAIN, Phase.VALIDATE)
     return Directive(
         revision=run.revision,
         attempt=run.spec.attempt,
         initializing=run.phase is Phase.INITIALIZE,
         save_best=BestWeights(pass_id, run.final_step, last) if pass_id and last else None,
-        checkpoint=max(requested, saved + 1) if run.phase is Phase.TRAIN else None,
+        checkpoint=max(requested, saved + 1) if is_training else None,
         checkpoint_requested=requested > saved,
         finished=run.finished,
         state=describe(run, now),

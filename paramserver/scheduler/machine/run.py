@@ -166,8 +166,12 @@ class Run:
 
     @property
     def halted(self) -> bool:
-        """True if no step can complete: the run is not training or has no enabled workers."""
-        return self.phase is not Phase.TRAIN or not self.workers.enabled_count
+        """True if no further step can be expected: training is not under way, or has no workers.
+
+        A validation only delays the next step, unless a solver's driver has to begin that step.
+        """
+        resumes = self.phase is Phase.VALIDATE and not self.spec.uses_solver
+        return not (self.phase is Phase.TRAIN or resumes) or not self.workers.enabled_count
 
     @property
     def _is_complete(self) -> bool:
@@ -321,7 +325,9 @@ class Run:
         if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
-            self.step.extend(self.stride, self.workers, now)
+            # A lone worker's speed still holds after a validation, so its next burst need not be short.
+            pace = self.workers.enabled[0] if self.workers.enabled_count == 1 else None
+            self.step.extend(self.stride, self.workers, now, pace)
         self.reschedule()
 
     def _end_if_drained(self, now: float) -> None:

@@ -21,7 +21,7 @@ from paramserver.scheduler.machine.instructions import Instruction
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.state.serialization import dumps, loads
 
-VERSION = 3
+VERSION = 4
 """Format version of commands. Increase it when an existing event changes its meaning."""
 
 

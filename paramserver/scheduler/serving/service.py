@@ -35,6 +35,7 @@ from paramserver.rpc import (
     collect_handlers,
     handles,
 )
+from paramserver.scheduler.dispatch.step import MAX_OPEN_EPOCHS
 from paramserver.scheduler.machine.events import (
     ControlRequest,
     CutOff,
@@ -83,12 +84,17 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.evictions import Evictions
 from paramserver.scheduler.serving.long_poll import LongPolls, Reply
+from paramserver.scheduler.state.journal import MAX_EVENTS
 
 log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
 
+DIRECTIVE_INTERVAL = 0.1
+"""Seconds for which mere progress is collected into one directive."""
+MAX_DRIVER_DELAY = 1.0
+"""Seconds for which BSP training waits for a driver that would otherwise miss the ends of epochs."""
 MAX_CHUNK_BYTES = 1 << 19
 """Maximum bytes of evaluation statistics in one reply."""
 
@@ -130,6 +136,8 @@ class SchedulerService:
         self._pulling = LongPolls[PullPermit]()
         self._status_changes = Notifier()
         self._snapshots = Notifier()
+        self._directives = Notifier()
+        self._directed_epochs: int | None = 0  # in the last directive; None for a silent driver
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
         self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
@@ -412,6 +420,8 @@ class SchedulerService:
         report = request.message
         self._check_worker(request)
         peer = PeerId(report.worker, report.incarnation)
+        if report.microbatches and self._driver_lags():
+            await self._wait_for_driver()
         if report.evaluated and request.body:
             self.handle(EvalStatsReceived(report.evaluated[0].assignment, bytes(request.body)))
         self._watch_connection(request.connection, peer)
@@ -456,13 +466,38 @@ class SchedulerService:
     @handles(AwaitDirective)
     async def _await_directive(self, request: Request[AwaitDirective]) -> Response:
         query = request.message
-        await self._status_changes.until(lambda: self.run.revision > query.after, self._max_wait)
+
+        def has_changed() -> bool:
+            return self.run.revision > query.after
+
+        pause = min(DIRECTIVE_INTERVAL, self._max_wait / 2) if query.after >= 0 else 0.0
+        if pause:
+            await self._status_changes.until(lambda: has_changed() and self._needs_driver(), pause)
+        await self._status_changes.until(has_changed, self._max_wait - pause)
         directive = build_directive(self.run, self._replicated.time(self._now()))
+        self._directed_epochs = self.run.statistics.epochs_done
+        self._directives.notify()
         response = await self._once_committed(directive)
         # The driver does not poll while it transfers weights, which may take arbitrarily long.
         busy = directive.initializing or directive.save_best is not None
         self._driver_deadline = math.inf if busy else self._now() + self.spec.recovery_timeout
         return response
+
+    def _needs_driver(self) -> bool:
+        """Return True if the run cannot go on until its driver has received a directive."""
+        run = self.run
+        return run.finished or run.evaluations.pending_best is not None or self._driver_lags()
+
+    def _driver_lags(self) -> bool:
+        """Return True if the next report could displace epochs that the driver has not seen."""
+        seen, done = self._directed_epochs, self.run.statistics.epochs_done
+        return seen is not None and done - seen + MAX_OPEN_EPOCHS >= MAX_EVENTS
+
+    async def _wait_for_driver(self) -> None:
+        """Hold a report until the driver has caught up. A silent driver is waited for only once."""
+        timeout = min(MAX_DRIVER_DELAY, self._max_wait / 2)
+        if not await self._directives.until(lambda: not self._driver_lags(), timeout):
+            self._directed_epochs = None
 
     @handles(AwaitSnapshot)
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:

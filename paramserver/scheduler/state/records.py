@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Annotated
 
@@ -131,12 +132,17 @@ class Curve:
 
     def dump(self) -> CurveDocument:
         """Return the points as JSON-compatible columns."""
-        means = [point.sums.means() for point in self.points]
-        names = dict.fromkeys(name for metrics in means for name in metrics)
+        columns = defaultdict[str, list[float | None]](lambda: [None] * len(self.points))
+        for index, point in enumerate(self.points):
+            divisor = point.sums.divisor
+            for name, total in point.sums.by_name.items():
+                if divisor and (name == "loss" or math.isfinite(total)):
+                    columns[name][index] = total / divisor
+        names = sorted(columns, key=lambda name: (name != "loss", name))
         return {
             "examples": [point.examples for point in self.points],
             "learning_rate": [point.learning_rate for point in self.points],
-            "metrics": {name: [metrics.get(name) for metrics in means] for name in names},
+            "metrics": {name: columns[name] for name in names},
         }
 
 

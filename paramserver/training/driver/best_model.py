@@ -2,8 +2,8 @@
 
 The best model is written after each validation that improves, and checkpoints only periodically, so
 after a crash the file may be newer than the checkpoint. Each checkpoint therefore includes the best
-model as of its snapshot. A validation may replace that model while the checkpoint is being written,
-so it is pinned under a second name, `PINNED_FILE`, until then.
+model as of its snapshot. Several validations may replace that model before the driver learns which one
+the snapshot names, so each is pinned under a second name until then.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from paramserver.errors import BadCheckpoint
 
 log = logging.getLogger(__name__)
 
-PINNED_FILE = f".{BEST_FILE}"
+PINNED_PREFIX = ".pinned-best-"
 VALIDATION_KEY = "validation"
 """The metadata key under which a best-model file stores its validation result as JSON."""
 
@@ -32,30 +32,29 @@ def read_validation(path: Path) -> dict[str, object] | None:
     return result if isinstance(result.get("epoch"), int) else None
 
 
-def pin_best(directory: Path, validation: object = None) -> None:
-    """Hard-link a run's best model as `PINNED_FILE`, so that a checkpoint can include it later.
-
-    If ``validation`` is given, the link is replaced only if the best model has that validation result
-    and the pinned model does not.
+def pin_best(directory: Path, number: int) -> None:
+    """Hard-link a run's best model under a name with ``number``, until `unpin_all` is called.
 
     Raises:
         NotReady: The file had to be copied, and the copy failed.
         OSError: The directory is not writable.
     """
-    pinned, best = (read_validation(directory / name) for name in (PINNED_FILE, BEST_FILE))
-    if validation is not None and (pinned == validation or best != validation):
-        return
-    (directory / PINNED_FILE).unlink(missing_ok=True)
-    link(directory / BEST_FILE, directory / PINNED_FILE)
+    link(directory / BEST_FILE, directory / f"{PINNED_PREFIX}{number}")
+
+
+def unpin_all(directory: Path) -> None:
+    """Delete the pinned models in a run's directory, also those that a crashed driver has left."""
+    with contextlib.suppress(OSError):  # the next checkpoint tries again
+        for model in directory.glob(f"{PINNED_PREFIX}*"):
+            model.unlink()
 
 
 def link_best(validation: object, directory: Path, target: Path) -> None:
     """Hard-link ``target`` to the model in ``directory`` that has the result ``validation``.
 
-    The candidates are the current best model and the earlier best model that was pinned for a
-    checkpoint in progress.
+    The pinned models come first, because the current best model may be replaced at any moment.
     """
-    for model in (directory / BEST_FILE, directory / PINNED_FILE):
+    for model in (*sorted(directory.glob(f"{PINNED_PREFIX}*")), directory / BEST_FILE):
         if validation is not None and read_validation(model) == validation:
             link(model, target)
             return

@@ -472,7 +472,6 @@ class Driver:
                 saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)
             if directive.finished:
                 return directive.state
-            await asyncio.sleep(0.1)
 
     async def _probe_replicas(self) -> None:
         """Check that a stalled run's replicas are alive while the coordinator is down.

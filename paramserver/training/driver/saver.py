@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import logging
 import tempfile
@@ -94,6 +95,8 @@ class RunSaver:
         self._checkpointer = Checkpointer(spec, self._client.router, self._scheduler, output)
         self.close = self._checkpointer.close
         self._best_pass: int | None = None
+        self._pins_best = False  # True while a checkpoint waits for its snapshot
+        self._pins = itertools.count()
         self._saving: asyncio.Task[None] | None = None
         self._saved_at = self._loop.time()
         self._transfers = 0  # the snapshots that were pinned
@@ -182,13 +185,15 @@ class RunSaver:
             if run_log is self._log and self._plan.upload is not None:
                 await self._blocking(self._plan.upload)
 
-        await self._pin_best(None)
         with contextlib.ExitStack() as stack:
+            stack.callback(self._unpin_best)
+            self._pins_best = True
+            await self._pin_best()
 
             async def opaque_files(run: Mapping[str, Any]) -> list[Path]:
                 self._transfers += 1
                 best = run["early_stopping"]["best"]
-                await self._pin_best(best)
+                self._pins_best = False
                 return await self._blocking(self._write_opaque_files, stack, best)
 
             keep = self._plan.keep_checkpoints
@@ -196,11 +201,15 @@ class RunSaver:
                 run_log, opaque_files, before_commit, keep=keep, training=not final
             )
 
-    async def _pin_best(self, validation: object) -> None:
+    async def _pin_best(self) -> None:
         try:
-            await self._blocking(best_model.pin_best, self._output, validation)
+            await self._blocking(best_model.pin_best, self._output, next(self._pins))
         except (OSError, NotReady) as error:
             log.debug("could not pin the best model for the checkpoint: %s", error)
+
+    def _unpin_best(self) -> None:
+        self._pins_best = False
+        best_model.unpin_all(self._output)
 
     def _write_opaque_files(self, stack: contextlib.ExitStack, best: object) -> list[Path]:
         """Write a checkpoint's opaque files into a temporary folder, which ``stack`` deletes."""
@@ -212,7 +221,7 @@ class RunSaver:
             if self._solver is not None:
                 self._solver.write_state(directory)
             best_model.link_best(best, self._output, directory / BEST_FILE)
-            (self._output / best_model.PINNED_FILE).unlink(missing_ok=True)
+            best_model.unpin_all(self._output)
         except (OSError, NotReady) as error:
             raise StorageFailed(f"cannot write a checkpoint in {self._output}: {error}") from error
         return sorted(directory.iterdir())
@@ -247,6 +256,8 @@ class RunSaver:
                 if (weights := await self._download_best(step, export)) is None:
                     return
                 await self._write_model(BEST_FILE, export, weights, metadata)
+            if self._pins_best:
+                await self._pin_best()
         except StorageFailed as error:
             log.warning("best model not saved: %s", error)
         finally:

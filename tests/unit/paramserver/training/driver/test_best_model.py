@@ -85,7 +85,7 @@ def test_damaged_best_model_is_reported_and_not_restored(
 
 def test_checkpoint_links_the_best_model_at_snapshot_time(tmp_path: Path) -> None:
     best = write(tmp_path / BEST_FILE, 3)
-    pin_best(tmp_path)
+    pin_best(tmp_path, 0)
     later = write(tmp_path / BEST_FILE, 4)
     for number, expected in enumerate((best, later, None)):
         (tmp_path / str(number)).mkdir()

@@ -1,0 +1,54 @@
+"""Epochs that are much shorter than a report interval lose no event, checkpoint or best model."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from paramserver.checkpoint import BEST_FILE, Checkpoint, Checkpointer
+from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.training.driver.best_model import PINNED_PREFIX, read_validation
+from paramserver.training.task import StepResult
+from tests.harness.simulation.arithmetic import Arithmetic
+from tests.harness.simulation.cluster import Cluster
+from tests.harness.simulation.training import RunOutcome, SimulatedRun
+from tests.simulation.test_slow_runs import simulate_run
+
+TABLE = TableSpec(size=64, consistency="bsp", optimizer=Optimizer(name="sgd", learning_rate=1.0))
+
+
+async def events_of(_: Cluster, run: SimulatedRun, training: asyncio.Task[RunOutcome]) -> list[Any]:
+    await training
+    return [*run.events.values()]
+
+
+def test_driver_receives_the_end_of_every_epoch(tmp_path: Path) -> None:
+    events = simulate_run(tmp_path, events_of, TABLE, work=1e-5, epochs=400, batch_size=64)
+    assert [event["epoch"] for event in events if event["kind"] == "epoch"] == [*range(1, 401)]
+
+
+def test_checkpoints_have_their_best_model_while_every_epoch_improves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    losses, save, saved = iter(range(1000, 0, -1)), Checkpointer.save, list[tuple[object, object]]()
+
+    async def observed(*arguments: Any, **options: Any) -> Checkpoint:
+        checkpoint = await save(*arguments, **options)
+        included = read_validation(checkpoint.directory / BEST_FILE)
+        saved.append((checkpoint.run["early_stopping"]["best"], included))
+        return checkpoint
+
+    monkeypatch.setattr(Checkpointer, "save", observed)
+    monkeypatch.setattr(Arithmetic, "evaluate", lambda *_: StepResult(16, {"loss": next(losses)}))
+    monkeypatch.setattr("tests.simulation.test_slow_runs.CHECKPOINT_INTERVAL", 0.01)
+    settings: dict[str, Any] = {"epochs": 60, "batch_size": 64, "validation_examples": 16}
+    events = simulate_run(tmp_path, events_of, TABLE, work=1e-4, **settings)
+    assert len(saved) >= 4
+    assert all(named == included for named, included in saved)
+    assert not any(event["error"] for event in events if event["kind"] == "checkpoint")
+    assert not [*tmp_path.glob(f"{PINNED_PREFIX}*")]
+    ends = [event["elapsed"] for event in events if event["kind"] == "epoch"]
+    assert ends[-1] - ends[0] < 60 * 0.05, "an epoch does not wait for the driver's next poll"
