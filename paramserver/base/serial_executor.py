@@ -13,7 +13,8 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 _Call = tuple[asyncio.Future[Any], Callable[..., object], tuple[object, ...]]
-_THREADS = weakref.WeakKeyDictionary[threading.Thread, SimpleQueue[_Call | None]]()
+_EXECUTORS = weakref.WeakSet[Executor]()
+_THREADS = weakref.WeakSet[threading.Thread]()  # a thread may outlive its executor
 
 
 class SerialExecutor(Executor):
@@ -32,7 +33,9 @@ class SerialExecutor(Executor):
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._is_shut_down = False
-        weakref.finalize(self, self._calls.put, None)
+        # At exit, the finalizer would end the thread while `submit` still accepts calls.
+        weakref.finalize(self, self._calls.put, None).atexit = False
+        _EXECUTORS.add(self)
 
     def submit(  # type: ignore[override]
         self, function: Callable[..., object], /, *arguments: object
@@ -49,7 +52,8 @@ class SerialExecutor(Executor):
                 target=_serve, args=[self._calls], name=self.name, daemon=True
             )
             thread.start()
-            self._thread, _THREADS[thread] = thread, self._calls
+            self._thread = thread
+            _THREADS.add(thread)
         future = asyncio.get_running_loop().create_future()
         self._calls.put((future, function, arguments))
         return future
@@ -68,8 +72,9 @@ class SerialExecutor(Executor):
 @atexit.register
 def _join_threads() -> None:
     """Finish all calls, because the interpreter may crash if it ends during a call into a driver."""
-    for thread, calls in [*_THREADS.items()]:
-        calls.put(None)
+    for executor in [*_EXECUTORS]:
+        executor.shutdown(wait=False)
+    for thread in [*_THREADS]:
         thread.join()
 
 
@@ -96,5 +101,9 @@ def _resolve(future: asyncio.Future[Any], result: object, error: BaseException |
         return
     if error is None:
         future.set_result(result)
+    elif isinstance(error, StopIteration):  # a future refuses it, and would never be resolved
+        replacement = RuntimeError("the call raised StopIteration")
+        replacement.__cause__ = error
+        future.set_exception(replacement)
     else:
         future.set_exception(error)
