@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from nodes.frameworks.state import Framework
+from nodes.frameworks.state import Framework, copy_location
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ def summarize(batch: Any, framework: Framework) -> Probe:
     digest, sums, count = xxhash.xxh3_64(), np.zeros((GROUPS, 2)), 0
     for leaf in _leaves(batch, framework):
         if isinstance(leaf, str):
-            digest.update(leaf.encode(errors="replace"))
+            digest.update(copy_location.strip(leaf).encode(errors="replace"))
             continue
         digest.update(repr(tuple(leaf.shape)).encode())
         if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):

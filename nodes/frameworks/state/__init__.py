@@ -6,6 +6,7 @@ This package imports no framework, and does not decide when the state is saved.
 - `variables` has ``run.state``, and finds the attributes of a plain object that are state.
 - `suspects` hashes the variables that are not registered, so that a warning can name them.
 - `trees` converts nested Python values to plain data and back.
+- `paths` keeps absolute paths in those values valid in another working copy.
 - `framework` defines what a framework must provide, and has the global random generators.
 """
 
@@ -17,6 +18,7 @@ from nodes.frameworks.state.framework import (
     Seeds,
     is_generator,
 )
+from nodes.frameworks.state.paths import copy_location
 from nodes.frameworks.state.script import ScriptState, Snapshot, export_model
 from nodes.frameworks.state.trees import decode, encode
 from nodes.frameworks.state.variables import Attributes, Variables
@@ -31,6 +33,7 @@ __all__ = [
     "Seeds",
     "Snapshot",
     "Variables",
+    "copy_location",
     "decode",
     "encode",
     "export_model",

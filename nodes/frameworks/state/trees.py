@@ -27,6 +27,7 @@ import msgpack
 import numpy as np
 
 from nodes.frameworks.state.framework import LOCAL, Bytes, Framework, Layout
+from nodes.frameworks.state.paths import copy_location
 from paramserver.errors import UserError
 
 CODE = (type, types.FunctionType, types.MethodType, functools.partial)
@@ -129,13 +130,15 @@ class Packer:
         """Yield the name and value of each tensor and scalar in a tree, except under `LOCAL`."""
         plain = type(tree) in _SCALARS or self._framework.is_tensor(tree)
         if plain or isinstance(tree, np.generic):
-            yield name, tree
+            yield name, copy_location.strip(tree) if type(tree) is str else tree
             return
         for suffix, part in self._split(tree, name)[2]:
             if suffix != f".{LOCAL}":
-                yield from self.leaves(part, name + suffix)
+                yield from self.leaves(part, name + copy_location.strip(suffix))
 
     def _pack(self, value: Any, name: str) -> Any:
+        if type(value) is str and copy_location.root and copy_location.root in value:
+            return ["path", 0, value.split(copy_location.root), []]
         if type(value) in _SCALARS and (type(value) is not int or abs(value) < 1 << 63):
             return value
         key: Hashable = id(value)
@@ -232,6 +235,8 @@ class Unpacker:
         Raises:
             UserError: An object can neither be created nor loaded.
         """
+        if type(node) is str:
+            copy_location.warn_if_bypassed(node)
         if not isinstance(node, list):
             return node
         kind, identity, detail, children = node
@@ -278,6 +283,9 @@ class Unpacker:
 
     def _unpack_value(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         return _KNOWN[detail](*self._each(children, (), name))
+
+    def _unpack_path(self, detail: Any, children: Any, into: Any, name: str) -> Any:
+        return copy_location.root.join(detail)
 
     def _unpack_scalar(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         return np.frombuffer(detail[1], detail[0][0])[0] if detail[1] else np.str_()

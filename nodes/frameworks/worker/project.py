@@ -20,6 +20,7 @@ from nodes.frameworks.project.messages import Stage, Term
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.sources import SnapshotSources
+from nodes.frameworks.state import copy_location
 from nodes.frameworks.worker.parent import baseline_file
 from nodes.run import Cache
 from paramserver.base import cancel_and_wait, echo, format_bytes
@@ -86,6 +87,7 @@ class WorkerProject:
             baseline_file(copy, os.getpid()).unlink(missing_ok=True)  # from before a restart
             fetched = copy.create(snapshot, self._download, show, patience)
         os.chdir(copy.locate(manifest.directory))
+        copy_location.root, copy_location.project = copy.locate(""), manifest.root
         os.environ["PWD"] = os.getcwd()
         echo(f"received {format_bytes(fetched)} of the project; working in {os.getcwd()}")
         sys.path[:0] = map(copy.locate, manifest.search_path)

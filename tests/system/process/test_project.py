@@ -26,6 +26,7 @@ from words import WORD
 data, control = Path(sys.argv[1]), Path(sys.argv[2])
 text = data.read_text()
 run = NumpyRun(Model(1), microbatches=2)
+run.state.folder = os.getcwd()  # a resumed run has another working copy
 for epoch in run.epochs(4):
     for batch in run.steps([np.arange(2)] * 2):
         for rows in batch:
@@ -37,7 +38,7 @@ for epoch in run.epochs(4):
         with open("epochs.log", "a") as log:
             print(epoch, file=log)
 if run.is_main:
-    unclosed = open("unclosed.txt", "w")
+    unclosed = open(f"{run.state.folder}/unclosed.txt", "w")
     unclosed.write(f"{WORD} {text}")
     atexit.register(Path("../at_exit.txt").write_text, "done")
     orphan = f"while kill -0 {os.getpid()}; do sleep 0.1; done; sleep 0.5; echo late"
