@@ -42,6 +42,7 @@ _TOOL_NAMES = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 """Matches the names of the files and directories from which common tools take commands."""
+_STALE_NOTE = "workers on other hosts keep the old version, so only the main worker should read it"
 
 
 class _Record(Document):
@@ -160,8 +161,12 @@ class Destination:
             # The worker may never have seen this file, to which its script meant to append.
             backup = self._aside(REPLACED, path)
             backup.parent.mkdir(parents=True, exist_ok=True)
+            while os.path.lexists(backup):  # from before the run was resumed
+                backup = backup.with_name(f"{backup.name}~")
             link(Path(path), backup)
             self._note(path, "replaced; the version from before the run is in", REPLACED)
+            if path in self._manifest.files:
+                self._notes.setdefault(_STALE_NOTE, []).append(path)
 
     def _was_changed(self, path: str) -> bool:
         status = os.lstat(path)
@@ -175,6 +180,8 @@ class Destination:
 
     def _delete(self, path: str) -> None:
         """Delete a file if this run has written it, and then the new directories that are empty."""
+        if path in self._manifest.files and path not in self._written:
+            self._notes.setdefault("deleted by the script, but kept here", []).append(path)
         if path in self._diverted:
             self._aside(DIVERTED, path).unlink(missing_ok=True)
         with contextlib.suppress(OSError):

@@ -28,7 +28,7 @@ from nodes.frameworks.project.manifest import (
     is_code,
 )
 from nodes.frameworks.project.messages import ReturnFiles, Stage, Term
-from nodes.frameworks.project.snapshot import TIMESTAMP_TICK
+from nodes.frameworks.project.snapshot import wait_for_tick
 from nodes.frameworks.project.store import BlobStore, leads_through_link
 from paramserver.base import POLL_INTERVAL
 from paramserver.errors import Fenced, ParamserverError
@@ -135,7 +135,8 @@ class Outputs:
             closed = changed.keys() - self._copy.open_files() if changed else set()
             self._interval = max(SWEEP_INTERVAL, (time.thread_time() - started) / SWEEP_SHARE)
             # From here on, any write changes a file's stamp, which `add_file` checks after reading.
-            time.sleep(TIMESTAMP_TICK if closed else 0)
+            if closed:
+                wait_for_tick(changed[path].modified_ns for path in closed)
             for path in sorted(closed, key=lambda path: changed[path].modified_ns):
                 with contextlib.suppress(FileNotFoundError, PermissionError):
                     if version := self._store.add_file(self._copy.locate(path), changed[path]):

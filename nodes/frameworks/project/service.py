@@ -130,6 +130,11 @@ class ProjectService:
         if await self._is_pending():
             return Response(FileList(0, [], pending=True))
         if self._succeeds(term):
+            if self._term is not None and self._stage != "exited":
+                echo(
+                    f"{term.worker} continues with the files that were returned so far: what "
+                    f"{self._term.worker} had open, or wrote in its last seconds, is lost"
+                )
             self._term, self._stage, self._sequence = term, "running", 0
             self._awaited, self.has_ended = [], False
         self._check(term)

@@ -7,11 +7,12 @@ from the project's previous snapshot, as hard links, so those files are neither 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from nodes.frameworks.command import ScriptCommand
@@ -35,6 +36,13 @@ from paramserver.training import RUNS
 MAX_OMITTED = 1000
 TIMESTAMP_TICK = 0.02
 """The seconds within which two writes may give a file the same time."""
+
+
+def wait_for_tick(times_ns: Iterable[int]) -> None:
+    """Wait until a write would change the modification time of each file that has one of these."""
+    # Some file systems, such as Lustre, record only whole seconds.
+    is_coarse = any(one % 1_000_000_000 == 0 for one in times_ns)
+    time.sleep(TIMESTAMP_TICK + (1.0 if is_coarse else 0.0))
 
 
 class ByteProgress:
@@ -94,13 +102,14 @@ def take_snapshot(
     """
     cache, command = Cache.default(), ScriptCommand.parse(script)
     file = command.require_file().resolve()
-    named = [os.path.abspath(path) for path in config.project.include]
+    named = [_normalize(path) for path in config.project.include]
     for path in named:
         if not os.access(path, os.R_OK):
             raise UserError(f"--include {path}: no such file or directory, or it is unreadable")
-    excluded = {
-        os.path.abspath(path) for path in (*config.project.exclude, output, cache.directory)
-    }
+    excluded = {_normalize(path) for path in (*config.project.exclude, output, cache.directory)}
+    for path in map(str, config.project.exclude):
+        if not os.path.lexists(path) and not config.works_in_place:
+            echo(f"warning: --exclude {path} leaves nothing out: no such file or directory")
     selection = FileSelection(
         excluded, _credentials(config), ".py" if config.works_in_place else ""
     )
@@ -123,11 +132,13 @@ def take_snapshot(
     for path in (*named, *returned):
         selection.add_named(path)
     if output.parent != RUNS:  # the script may know the name, and write there
-        selection.directories.add(os.path.abspath(output))
+        selection.directories.add(_normalize(output))
     key = content_hash(os.fsencode(f"project {root} {config.works_in_place}"))
     with cache.writing(), cache.scratch() as scratch:
         files = _store_files(selection, named, cache, key, scratch)
         imported = [*filter(None, [code]), *map(os.path.realpath, filter(None, sys.path))]
+        if not config.works_in_place:
+            imported += _editable_directories(files)
         manifest = ProjectManifest(
             root=root,
             directory=os.getcwd(),
@@ -147,6 +158,31 @@ def take_snapshot(
     }
     cache.remember(key, snapshot.digest, _Index.model_construct(files=known).encode())
     return snapshot
+
+
+def _normalize(path: str | Path) -> str:
+    """Return an absolute path as the snapshot spells it, also if it starts with a linked ``$PWD``."""
+    absolute, directory = Path(os.path.abspath(path)), os.getcwd()
+    for parent in (absolute, *absolute.parents):
+        if is_within(directory, real := os.path.realpath(parent)):
+            return str(real / absolute.relative_to(parent))
+    return str(absolute)
+
+
+def _editable_directories(files: Collection[str]) -> Iterator[str]:
+    """Yield the parents of the top-level packages among ``files`` that this Python would import.
+
+    ``pip install -e`` may provide them through an import hook instead of ``sys.path``. That hook would
+    lead a worker to the user's live files, or to an old clone on its host.
+    """
+    for path in files:
+        package, name = os.path.split(path)
+        parent, module = os.path.split(package)
+        if name == "__init__.py" and module.isidentifier() and f"{parent}/{name}" not in files:
+            with contextlib.suppress(ImportError, ValueError):
+                spec = importlib.util.find_spec(module)  # which does not execute the package
+                if spec is not None and spec.origin and os.path.realpath(spec.origin) == path:
+                    yield parent
 
 
 def _credentials(config: ScriptConfig) -> set[str]:
@@ -201,7 +237,7 @@ def _store_files(
     total = sum(stamp.size for stamp in new.values())
     cache.make_room(total)
     store = BlobStore(directory, ByteProgress("reading the project", total, draw_status))
-    time.sleep(TIMESTAMP_TICK)
+    wait_for_tick(selection.files[path].st_ctime_ns for path in new)
     try:
         for path, stamp in new.items():
             with contextlib.suppress(FileNotFoundError):  # it was a temporary file

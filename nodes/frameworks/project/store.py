@@ -123,6 +123,8 @@ class BlobStore:
     def export(self, version: FileVersion, path: str, before_rename: Callable[[], None]) -> None:
         """Write a file for the user, durably and not executable, unless ``before_rename`` raises."""
         with self._extracting(version, path, 0o666) as file:
+            with contextlib.suppress(OSError):  # a private file that is replaced stays private
+                os.fchmod(file.fileno(), os.stat(path).st_mode & 0o666)
             sync_to_disk(file.fileno())
             before_rename()
 

@@ -119,7 +119,10 @@ class WorkerProject:
 
     def explain(self, error: str) -> str:
         """Return a script's error, with advice if it may be about a file that was not sent."""
-        return error if self.copy is None else error + explain_omission(error, self._manifest)
+        advice = "" if self.copy is None else explain_omission(error, self._manifest)
+        if advice and self._is_main is False:  # --include would send an earlier run's output
+            advice += "; but if the main worker writes that file, read it only under run.is_main"
+        return error + advice
 
     async def follow_role(self, replica: ScriptReplica) -> None:
         """Begin or end a term if the worker's role has changed. The script must wait for this."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import os
 import subprocess
 import sys
@@ -82,6 +82,26 @@ def test_the_limit_names_the_largest_part_which_may_be_included_or_excluded() ->
     assert names(take(max_size=1, in_place=True)) == {"train.py"}
     with pytest.raises(UserError, match=r"--include .*typo"):
         take(include=["typo"])
+
+
+def test_paths_may_reach_the_project_through_a_link(
+    project: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    create("patients/rows", ".env")
+    (alias := tmp_path / "alias").symlink_to(project)
+    snapshot = take(exclude=[f"{alias}/patients", "*.csv"], include=[f"{alias}/.env"])
+    assert names(snapshot) == {"train.py", ".env"}
+    assert "*.csv leaves nothing out" in capsys.readouterr().err
+
+
+def test_a_package_behind_an_import_hook_comes_from_the_copy(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create("lib/mine/__init__.py", "vendor/json/__init__.py")
+    spec = importlib.util.spec_from_file_location("mine", project / "lib/mine/__init__.py")
+    hook = mock.Mock(find_spec=lambda name, *_: spec if name == "mine" else None)
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, hook])
+    assert take().manifest.search_path == [str(project), f"{project}/lib"]
 
 
 def test_only_changed_files_are_read_again() -> None:

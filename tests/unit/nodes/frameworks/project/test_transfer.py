@@ -154,7 +154,7 @@ async def test_an_open_file_stays_at_its_captured_version_and_is_named(project: 
 
 @pytest.mark.parametrize("host", ["a", "b"])
 async def test_a_successor_gets_the_returned_files_and_fences_its_predecessor(
-    host: str, project: Path
+    host: str, project: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = Run(project)
     old, there = await run.main_worker("a")
@@ -163,6 +163,7 @@ async def test_a_successor_gets_the_returned_files_and_fences_its_predecessor(
     write(there, {"best.pt": "hal", "last.pt": "hal"})
     new, there = await run.main_worker(host, 2)
     assert read(there)["best.pt"] == "first"
+    assert "last seconds, is lost" in capsys.readouterr().err
     write(there, {"best.pt": "second"})
     new.capture()
     await new.upload("ended")
@@ -189,6 +190,36 @@ async def test_the_users_changes_are_never_overwritten(
     assert read(project / "out/diverted") == theirs
     assert read(project / "out/replaced") == {"untouched": "before"}
     assert "out/diverted" in capsys.readouterr().err
+
+
+async def test_replaced_files_keep_their_mode_and_every_backup(
+    project: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for text in ("original", "edited before a resume"):
+        write(project, {"scores": text, "old-shard": ""})
+        (project / "scores").chmod(0o600)
+        outputs, there = await Run(project).main_worker("a")
+        write(there, {"scores": "new"})
+        (there / "old-shard").unlink()
+        await sweep(outputs)
+    assert read(project / "out/replaced") == {"scores": "original", "scores~": text}
+    assert (project / "scores").stat().st_mode & 0o777 == 0o600
+    notes = capsys.readouterr().err
+    assert "old-shard: deleted by the script" in notes
+    assert "scores: workers on other hosts keep the old version" in notes
+
+
+async def test_a_rewrite_is_noticed_if_files_have_times_in_whole_seconds(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outputs, there = await Run(project).main_worker("a")
+    slept: list[float] = []
+    monkeypatch.setattr(time, "sleep", slept.append)
+    for text in ("old", "new"):
+        write(there, {"best.pt": text})
+        os.utime(there / "best.pt", (0, int(sum(slept))))
+        await sweep(outputs)
+    assert read(project) == {"best.pt": "new"}
 
 
 async def test_a_worker_plants_no_code_and_cannot_leave_the_project(project: Path) -> None:
