@@ -10,6 +10,8 @@ import pytest
 
 from paramserver.checkpoint import BEST_FILE, Checkpoint, Checkpointer
 from paramserver.config.spec.table import Optimizer, TableSpec
+from paramserver.scheduler import RunDocument
+from paramserver.scheduler.messages import RequestCheckpoint, SetLearningRate, StopRun
 from paramserver.training.driver.best_model import PINNED_PREFIX, read_validation
 from paramserver.training.task import StepResult
 from tests.harness.simulation.arithmetic import Arithmetic
@@ -52,3 +54,23 @@ def test_checkpoints_have_their_best_model_while_every_epoch_improves(
     assert not [*tmp_path.glob(f"{PINNED_PREFIX}*")]
     ends = [event["elapsed"] for event in events if event["kind"] == "epoch"]
     assert ends[-1] - ends[0] < 60 * 0.05, "an epoch does not wait for the driver's next poll"
+
+
+def test_checkpoint_new_rate_and_stop_take_effect_within_a_second(tmp_path: Path) -> None:
+    async def operate(cluster: Cluster, run: SimulatedRun, _: asyncio.Task[RunOutcome]) -> None:
+        peer = await cluster.host.running()
+
+        async def state_after(request: Any) -> RunDocument:
+            sending = peer.pool.request(peer.runs.address("r"), request, timeout=1.0)
+            await asyncio.create_task(sending, context=cluster.host.process.context.copy())
+            await asyncio.sleep(1.0)
+            assert run.state is not None
+            return run.state
+
+        await asyncio.sleep(3.0)
+        assert (await state_after(RequestCheckpoint("r")))["checkpoint"]["number"] == 1
+        assert (await state_after(SetLearningRate("r", 0.5)))["learning_rate"] == 0.5
+        assert (await state_after(StopRun("r", "SIGTERM")))["status"] == "stopped"
+
+    table = TABLE.model_copy(update={"optimizer": Optimizer(name="adam", learning_rate=0.1)})
+    simulate_run(tmp_path, operate, table, work=0.02)
