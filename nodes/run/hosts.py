@@ -51,7 +51,7 @@ def plan_on_hosts(
         raise UserError("--memory (launch.memory): SSH cannot reserve memory: omit it")
     plan(settings)  # reports invalid numbers before the long installation
     # Shards and workers reach an object store by themselves, if the driver has that extra.
-    packages = find_packages(launch.ssh, script, extras=["s3"])
+    packages = find_packages(launch.ssh, script, extras=[] if launch.ssh.python else ["s3"])
     hosts = survey_hosts(launch.ssh, packages, cluster.advertise)
     return place_peers(settings, plan, hosts, packages, slot, script=script is not None)
 

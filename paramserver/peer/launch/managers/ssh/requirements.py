@@ -73,7 +73,11 @@ def imported_modules(script: Path) -> set[str]:
     The import statements are only read, because the driver never runs the user's code.
     """
     script = script.resolve()
-    roots = [script.parent, Path.cwd(), Path.cwd() / "src"]
+    roots = [script.parent, Path.cwd()]
+    for entry in map(Path, sys.path):  # PYTHONPATH or an editable installation may add `src`
+        is_library = entry.is_relative_to(sys.base_prefix) or any(entry.glob("*.dist-info"))
+        if not is_library:
+            roots.append(entry)
     names: set[str] = set()
     seen: set[Path] = set()
     waiting = [script, script.with_name("__init__.py")]
@@ -202,6 +206,11 @@ def _versions(wanted: Iterable[Requirement], overridden: Collection[str]) -> Map
             if not is_pinned:
                 waiting.append(needed)
     return dict(sorted(versions.items()))
+
+
+def essential_packages() -> set[str]:
+    """Return paramserver's dependencies and the frameworks. Any other import may be optional."""
+    return _extra_packages(ADAPTERS)
 
 
 def missing_requirements(packages: Packages, installed: Mapping[str, str | None]) -> list[str]:

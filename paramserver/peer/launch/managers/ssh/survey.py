@@ -12,7 +12,10 @@ from paramserver.config import SshConfig
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.launcher import LOCALHOST, Packages
 from paramserver.peer.launch.managers.ssh.connection import LOGIN_TIMEOUT, AgentConnection, log_in
-from paramserver.peer.launch.managers.ssh.requirements import missing_requirements
+from paramserver.peer.launch.managers.ssh.requirements import (
+    essential_packages,
+    missing_requirements,
+)
 from paramserver.peer.launch.managers.ssh.wheel import own_wheel
 
 
@@ -93,18 +96,19 @@ def prepare_host(
     """Provide a host with the run's software, and describe its versions that are not the driver's.
 
     Raises:
-        NotReady: The installation failed, or an existing Python lacks a package.
+        NotReady: The installation failed, or an existing Python lacks an essential package.
         TryAgain: The connection was lost.
     """
     if name == LOCALHOST:
         return []
     installed = connection.prepare(packages, config, lambda text: echo(f"{name}: {text}"))
-    if missing := missing_requirements(packages, installed):
+    missing = missing_requirements(packages, installed)
+    if missing and not essential_packages().isdisjoint(missing):
         raise NotReady(
             f"{config.python} lacks {join_first(missing, 30)}: install that there, or unset "
             "launch.ssh.python"
         )
-    return [
+    return [f"no {package}" for package in missing] + [
         f"{package} {installed[package]} instead of {version}"
         for package, version in packages.versions.items()
         if installed.get(package) not in (None, version)
