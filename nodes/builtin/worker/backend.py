@@ -120,6 +120,7 @@ class RecipeBackend:
             local=_local_training(spec),
             pretraining=pretraining,
             class_weights=resolve_class_weights(train.class_weights, dataset),
+            has_spare_core=self._engine.info.compute_units > 1,
         )
         return compute, fingerprint
 

@@ -23,6 +23,7 @@ from nodes.builtin.models.row_buffers import SparseInput
 from nodes.builtin.worker.accumulation import ALONE, Accumulation
 from nodes.builtin.worker.learner import Learner, Minibatch
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
+from nodes.builtin.worker.read_ahead import ReadAhead
 from paramserver.base import Floats, Span
 from paramserver.scheduler import Split
 from paramserver.training import FULL_BATCH, LocalSteps, MicrobatchInfo, RowGradient, StepResult
@@ -55,6 +56,7 @@ class ModelCompute:
         local: Settings for local steps, if the run takes them.
         pretraining: The layer-wise pretraining schedule.
         class_weights: float32 [classes]; weights the training and validation losses.
+        has_spare_core: True if another thread may gather examples while the device computes.
     """
 
     checks_finite = True
@@ -73,12 +75,15 @@ class ModelCompute:
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
+        has_spare_core: bool = False,
     ) -> None:
         self._model = model
         self._codec_runner = CodecRunner(engine.info)
         self._pretraining = pretraining
         self._dataset = dataset
         self._seed = seed
+        reads_ahead = has_spare_core and dataset.schema.ids is None
+        self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
         held = max(len(dataset.test), len(dataset.validation), 1)
         self._gradient_chunks = gradient_chunks
         self._partial: Floats | None = None
@@ -221,6 +226,9 @@ class ModelCompute:
         w: Floats,
     ) -> IdBatch | None:
         """Copy examples into ``x``, ``y`` and ``w``, and return their ids if they have any."""
+        if split == "train" and self._read_ahead is not None:
+            self._read_ahead.read(epoch, span, (x, y, w))
+            return None
         if split == "train":
             return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
         rows = self._dataset.test if split == "test" else self._dataset.validation

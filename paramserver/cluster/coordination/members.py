@@ -8,6 +8,7 @@ import logging
 import uuid
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import cache
 from typing import Annotated
 
 from pydantic import AfterValidator, Field, RootModel
@@ -119,7 +120,13 @@ class MemberInfo:
         """
         if not stat.owner:
             raise InvalidDocument("znode is not ephemeral, so no peer created it")
-        return parse_strict(RootModel[MemberInfo], reader.decode(data, MAX_MEMBER_BYTES)).root
+        return parse_strict(_member_model(), reader.decode(data, MAX_MEMBER_BYTES)).root
+
+
+@cache
+def _member_model() -> type[RootModel[MemberInfo]]:
+    # pydantic caches a generic model only weakly, and would build it again after a garbage collection.
+    return RootModel[MemberInfo]
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,6 @@ from functools import cached_property
 
 from paramserver.base import Floats, Span, aligned, precise_clock
 from paramserver.client import PartialSum
-from paramserver.scheduler.messages import MicrobatchDone
 from paramserver.shard import Shard, StepTransaction
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.gradients import GradientNotFinite, metrics_of
@@ -41,7 +40,7 @@ class Burst:
         transaction: Applies the steps.
         shares: The steps that the burst may take.
         started: The time at which it began, in seconds.
-        metrics: The metrics of the microbatches.
+        results: The microbatches that it has computed.
         examples: The number of examples in the applied steps.
         update_seconds: The time spent in the optimizer.
         not_finite: The result that has ended the burst, and the name of its microbatch.
@@ -50,7 +49,7 @@ class Burst:
     transaction: StepTransaction
     shares: Sequence[Share]
     started: float
-    metrics: list[MicrobatchDone] = field(default_factory=list)
+    results: list[tuple[MicrobatchInfo, StepResult]] = field(default_factory=list)
     examples: int = 0
     update_seconds: float = 0.0
     not_finite: tuple[StepResult, str] | None = None
@@ -128,7 +127,7 @@ class Bursts:
             return False
         self._previous = transaction
         self._machine.record_committed(transaction.step)
-        pending.microbatches += burst.metrics
+        pending.microbatches += [metrics_of(info, result) for info, result in burst.results]
         return True
 
     # On the compute thread
@@ -174,6 +173,6 @@ class Bursts:
             if not result.finite:
                 burst.not_finite = result, leaf.describe(step)
                 return None
-            burst.metrics.append(metrics_of(info, result))
+            burst.results.append((info, result))
             free += summation.add(leaf, result, out)
         return summation.stack[0]

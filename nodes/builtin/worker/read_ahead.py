@@ -1,0 +1,127 @@
+"""Gathers the next training examples on another core, while the device computes the current ones.
+
+A small model computes on one core, and spends a fifth of a step on gathering its minibatch. Like an
+operating system's read-ahead, this module notices that a worker reads consecutive positions, as a lone
+peer does, and then gathers large chunks in a thread. NumPy releases the GIL for most of that time.
+
+An example depends only on its epoch and its position, so reading ahead never changes a result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from nodes.builtin.data import Dataset
+from paramserver.base import Span
+
+MAX_CHUNK_ROWS, MAX_CHUNK_BYTES = 8192, 32 << 20
+"""The limits of a chunk. Two chunks exist at a time."""
+MIN_READS_PER_CHUNK = 16
+"""With fewer reads from a chunk, passing the GIL between the threads costs more than they save."""
+MIN_TIME_SHARE = 0.1
+"""Gathering must take this share of the time. A model that computes longer keeps all cores busy."""
+
+Arrays = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
+"""The features, labels and sample weights of some examples, as in `Dataset.minibatch`."""
+
+
+class _Chunk:
+    """Consecutive examples from the position ``start`` of an epoch, which a thread gathers."""
+
+    def __init__(self, dataset: Dataset, seed: int, epoch: int, start: int, arrays: Arrays) -> None:
+        self.epoch, self.start, self.arrays = epoch, start, arrays
+        self.stop = min(start + len(arrays[0]), dataset.examples)
+        self._is_complete = False
+        self._thread = threading.Thread(
+            target=self._gather, args=(dataset, seed), name="read-ahead", daemon=True
+        )
+        self._thread.start()
+
+    def _gather(self, dataset: Dataset, seed: int) -> None:
+        x, y, w = (array[: self.stop - self.start] for array in self.arrays)
+        with contextlib.suppress(Exception):  # the reader tries again, and raises the error then
+            dataset.minibatch(seed, self.epoch, self.start, self.stop, x, y, w)
+            self._is_complete = True
+
+    def wait(self) -> bool:
+        """Wait for the thread, whose fetches of blocks have timeouts; return True if it succeeded."""
+        self._thread.join()
+        return self._is_complete
+
+
+class ReadAhead:
+    """Reads the training minibatches of a ``dataset`` without ids, in the order that ``seed`` gives."""
+
+    def __init__(self, dataset: Dataset, seed: int) -> None:
+        self._dataset, self._seed = dataset, seed
+        self._thread_dataset = replace(dataset)  # a dataset's cached order is not thread-safe
+        self._examples = dataset.examples
+        row_bytes = sum(array.nbytes for array in dataset.buffers(1))
+        self._chunk_rows = min(MAX_CHUNK_ROWS, MAX_CHUNK_BYTES // row_bytes, self._examples)
+        self._expected: tuple[int, int] | None = None  # the epoch and position after the last read
+        self._current: _Chunk | None = None
+        self._next: _Chunk | None = None
+        self._start_measuring()
+
+    def read(self, epoch: int, span: Span, out: Arrays) -> None:
+        """Copy the examples at the positions ``span`` of an epoch, as `Dataset.minibatch` does."""
+        is_consecutive = (epoch, span.start) == self._expected and span.stop <= self._examples
+        self._expected = self._wrap(epoch, span.stop)
+        if self._next is not None:
+            if is_consecutive and self._copy(epoch, span, out):
+                return
+            self._next.wait()
+            self._current = self._next = None
+            is_consecutive = False
+        started = time.perf_counter()
+        self._dataset.minibatch(self._seed, epoch, span.start, span.stop, *out)
+        if not is_consecutive or len(span) * MIN_READS_PER_CHUNK > self._chunk_rows:
+            self._start_measuring()
+            return
+        now = time.perf_counter()
+        self._measured_rows += len(span)
+        self._gathering_seconds += now - started
+        if self._measured_rows >= self._chunk_rows:
+            if self._gathering_seconds >= MIN_TIME_SHARE * (now - self._measuring_since):
+                self._next = self._gather(*self._expected, reused=None)
+            self._start_measuring()
+
+    def _start_measuring(self) -> None:
+        self._measuring_since = time.perf_counter()
+        self._measured_rows, self._gathering_seconds = 0, 0.0
+
+    def _wrap(self, epoch: int, position: int) -> tuple[int, int]:
+        return (epoch, position) if position < self._examples else (epoch + 1, 0)
+
+    def _gather(self, epoch: int, start: int, reused: _Chunk | None) -> _Chunk:
+        """Start to gather a chunk, into the arrays of ``reused`` if there is one."""
+        if reused is not None:
+            arrays = reused.arrays
+        else:
+            arrays = *self._dataset.buffers(self._chunk_rows), np.ones(self._chunk_rows, np.float32)
+        return _Chunk(self._thread_dataset, self._seed, epoch, start, arrays)
+
+    def _copy(self, epoch: int, span: Span, out: Arrays) -> bool:
+        """Copy the examples that follow the last read; return False if their chunk has failed."""
+        start = span.start
+        while start < span.stop:
+            chunk = self._current
+            if chunk is None or chunk.epoch != epoch or start >= chunk.stop:
+                used, chunk = chunk, self._next
+                if chunk is None or not chunk.wait():
+                    return False
+                self._current = chunk
+                self._next = self._gather(*self._wrap(epoch, chunk.stop), reused=used)
+            stop = min(span.stop, chunk.stop)
+            rows = slice(start - chunk.start, stop - chunk.start)
+            for target, source in zip(out, chunk.arrays, strict=True):
+                target[start - span.start : stop - span.start] = source[rows]
+            start = stop
+        return True
