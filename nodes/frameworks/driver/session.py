@@ -224,6 +224,8 @@ class ScriptSession(Session[ScriptTask]):
             await wait(is_required=self.result.status == "done" and files.has_ended)
         finally:
             await files.close()
+            if self._project is not None and self._project.destination is not None:
+                self._project.destination.report()
 
     @contextlib.asynccontextmanager
     async def _cluster(self, page: RunPage) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:

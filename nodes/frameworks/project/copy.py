@@ -66,6 +66,10 @@ class WorkingCopy:
         """Return where the copy has the driver's absolute ``path``."""
         return self._root + path
 
+    def with_driver_paths(self, text: str) -> str:
+        """Return a text in which each path into the copy is replaced by the driver's own."""
+        return text.replace(f"{self._root}/", "/")
+
     def translate(self, argument: str, manifest: ProjectManifest) -> str:
         """Return a script's argument, in which an absolute path into the project leads to the copy."""
         path = path_in(argument)
@@ -155,8 +159,14 @@ class WorkingCopy:
         return {path.removeprefix(self._root) for path in paths if path.startswith(self._root)}
 
 
-def explain_omission(error: str, manifest: ProjectManifest) -> str:
-    """Return advice to append to a script's error, if that may be about a file which was not sent."""
+def explain_omission(error: str, manifest: ProjectManifest, *, in_setup: bool = False) -> str:
+    """Return advice to append to a script's error, if that may be about a file which was not sent.
+
+    Args:
+        error: The error's message.
+        manifest: The project's snapshot.
+        in_setup: True if the script has raised an exception before it joined the run.
+    """
     # A plain word, such as "data", counts as a file's name only in a path or in quotation marks.
     paths = [word for word in error.split() if re.search(r"""[/'"]|\.\w""", word)]
     names = {name for path in paths for name in path.strip("'\":,()").split("/")}
@@ -167,4 +177,7 @@ def explain_omission(error: str, manifest: ProjectManifest) -> str:
         )
     if "FileNotFoundError" in error or "No such file" in error:
         return "; this host has only the project's snapshot: send other files with --include PATH"
+    if in_setup and manifest.omitted:  # a failed assertion or an empty dataset names no file
+        omitted = join_first([manifest.label(path) for path in manifest.omitted], 3)
+        return f"; if the script needs something that was not sent ({omitted}), add --include PATH"
     return ""

@@ -115,6 +115,11 @@ class Destination:
                 echo(f"{join_first([*map(self._manifest.label, paths)], 5)}: {note}")
             self._notes.clear()
 
+    def report(self) -> None:
+        """Tell the user which files in the project are from the run."""
+        if labels := sorted(map(self._manifest.label, self._written)):
+            echo(f"returned by the main worker: {join_first(labels, 5)}")
+
     def _write(self, path: str, version: FileVersion, store: BlobStore) -> None:
         original = self._manifest.files.get(path)
         is_first = path not in self._written and path not in self._diverted

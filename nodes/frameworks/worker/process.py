@@ -200,7 +200,7 @@ class _Process:
             return 0
         if worker.dismissal is None and self._signal is None:
             end = describe_end(error, self._script, joined=self._group.joined)
-            end = end._replace(error=worker.project.explain(end.error))
+            end = worker.project.explain(end)
             return self.fail(end, differs=isinstance(error, NotAdmitted))
         worker.end(None)
         if self._signal is not None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from nodes.frameworks.command import ScriptCommand
+from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy, complete_snapshot, explain_omission
 from nodes.frameworks.project.manifest import ProjectManifest
@@ -117,12 +118,20 @@ class WorkerProject:
         # Each request is bounded, and a peer that stops during the set-up terminates the process.
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
-    def explain(self, error: str) -> str:
-        """Return a script's error, with advice if it may be about a file that was not sent."""
-        advice = "" if self.copy is None else explain_omission(error, self._manifest)
+    def explain(self, end: ScriptEnd) -> ScriptEnd:
+        """Return a script's failure, with advice if it may be about a file that was not sent.
+
+        The traceback gets the driver's paths. The user can open those, and the driver compares them to
+        recognize the same failure on different hosts.
+        """
+        if self.copy is None:
+            return end
+        in_setup = self._is_main is None and bool(end.traceback)
+        advice = explain_omission(end.error, self._manifest, in_setup=in_setup)
         if advice and self._is_main is False:  # --include would send an earlier run's output
             advice += "; but if the main worker writes that file, read it only under run.is_main"
-        return error + advice
+        traceback = self.copy.with_driver_paths(end.traceback)
+        return end._replace(error=end.error + advice, traceback=traceback)
 
     async def follow_role(self, replica: ScriptReplica) -> None:
         """Begin or end a term if the worker's role has changed. The script must wait for this."""

@@ -78,6 +78,16 @@ def test_a_successor_has_the_snapshot_and_all_files_come_home(home: Path, tmp_pa
     assert (home / "unclosed.txt").read_text() == "original rows"
     assert (home / "child.txt").read_text() == "late\n"
     assert (home.parent / "at_exit.txt").read_text() == "done"
+    assert "returned by the main worker: ../at_exit.txt, child.txt" in running.stderr
+
+
+def test_forgotten_data_is_named_and_the_traceback_has_the_users_paths(home: Path) -> None:
+    (home / "train.py").write_text("import os\nassert os.path.exists('rows.csv')")
+    with start(home, *OPTIONS, "--workers=1", "train.py") as running:
+        code, result = running.finish()
+    assert code == 1
+    assert "not sent (rows.csv), add --include" in result["error"]
+    assert f'File "{home}/train.py", line 2' in running.stderr
 
 
 def test_lost_files_fail_the_run_and_a_resume_writes_them(home: Path, tmp_path: Path) -> None:
