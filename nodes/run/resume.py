@@ -161,12 +161,23 @@ def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool)
     """
     notes, manager = [], stored.launch.on
     if found := changed_keys(stored.dump(), settings):
-        changed = ", ".join(f"{key} = {now!r} (was {before!r})" for key, before, now in found)
-        notes.append(f"changed in this attempt: {changed}")
+        notes.append(f"changed in this attempt: {_format_changes(found)}")
     if local and manager != "local":
         advice = f"to use {manager} again, add --on {manager} and its options"
         notes.append(f"this run continues on this machine: {advice}")
     return notes
+
+
+def _format_changes(changes: list[tuple[str, Any, Any]]) -> str:
+    """Format `changed_keys`. A number that replaces a section, such as a schedule, is one change."""
+    values = {key: (before, now) for key, before, now in changes}
+    for key, before, now in changes:
+        section, _, name = key.rpartition(".")
+        if now is None and section in values:
+            old_section, replacement = values[section]
+            values[section] = ({**(old_section or {}), name: before}, replacement)
+            del values[key]
+    return ", ".join(f"{key} = {now!r} (was {before!r})" for key, (before, now) in values.items())
 
 
 def changed_keys(stored: Mapping[str, object], settings: RunSettings) -> list[tuple[str, Any, Any]]:

@@ -227,3 +227,12 @@ def test_fallback_keeps_the_batch_size_and_the_rate_of_the_resumed_run(tmp_path:
         assert resume is not None
         found = resume.checkpoint.step, resume.batch_size, resume.checkpoint.run["learning_rate"]
         assert found == (step, 7, 0.25)
+
+
+def test_a_rate_that_replaces_a_schedule_is_one_change() -> None:
+    schedule = 'train.learning_rate={kind="cosine", start=0.1, end=0.01, steps=9}'
+    before = recipe_of(stored(), [schedule], {})
+    now = recipe_of(stored(), ["train.learning_rate=0.5"], {})
+    (note,) = describe_changes(before, now, local=True)
+    assert "train.learning_rate = 0.5 (was {'end': 0.01, 'kind': 'cosine'," in note
+    assert "None" not in note
