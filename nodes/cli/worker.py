@@ -75,16 +75,19 @@ def worker(
             WorkerProject,
             create_group,
             find_membership,
+            fork_worker,
             run_script,
         )
 
         command = ScriptCommand.parse(script)
         if not launched:
             command.require_file()
-        start_logging(options.verbose, root=False)
         restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
         project = WorkerProject(snapshot, copy)
+        if project.copy is not None and not restarter.has_restarted:
+            fork_worker(project.copy, membership, restarter)
+        start_logging(options.verbose, root=False)  # its thread would not survive the fork
         raise typer.Exit(run_script(membership, restarter, command, project, create_group))
     start_logging(options.verbose)
     if run is not None:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
     from nodes.frameworks.task import export_script_model
     from nodes.frameworks.worker.membership import find_membership
+    from nodes.frameworks.worker.parent import fork_worker
     from nodes.frameworks.worker.process import run_script
     from nodes.frameworks.worker.project import WorkerProject
     from nodes.frameworks.worker.restart import Restarter

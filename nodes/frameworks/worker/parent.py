@@ -34,7 +34,9 @@ def baseline_file(copy: WorkingCopy, pid: int) -> Path:
 
 
 def fork_worker(copy: WorkingCopy, membership: Membership, restarter: Restarter) -> None:
-    """Fork, and return only in the child.
+    """Give a worker the parent process that returns its last files, and return only in the child.
+
+    Call this before any thread starts. Otherwise the child has to execute its command again.
 
     Raises:
         NotReady: The cache is not writable.

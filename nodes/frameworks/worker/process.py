@@ -25,7 +25,6 @@ from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.membership import Membership
-from nodes.frameworks.worker.parent import fork_worker
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
@@ -58,8 +57,6 @@ def run_script(
     Raises:
         ParamserverError: The run cannot be joined.
     """
-    if project.copy is not None and not restarter.has_restarted:
-        fork_worker(project.copy, membership, restarter)
     use_private_jitter()
     worker = WorkerPeer(membership, restarter, project)
     run = worker.start()
