@@ -185,12 +185,16 @@ class Job:
     """
 
     def __init__(self, ops: Sequence[Op]) -> None:
-        self._remaining = [*reversed(ops)]
+        self._ops, self._done = ops, 0
         self.cost = sum([_cost(op) for op in ops])
         self.bounded = True
 
     def __repr__(self) -> str:
-        return f"<Job of {self.cost:.0f} us, {len(self._remaining)} operations left>"
+        return f"<Job of {self.cost:.0f} us, {len(self._ops) - self._done} operations left>"
+
+    def rewind(self) -> None:
+        """Make the next `run` repeat all operations."""
+        self._done, self.bounded = 0, True
 
     def run(self, runners: Runners) -> None:
         """Run the remaining operations.
@@ -199,8 +203,8 @@ class Job:
             OutOfMemory, HostOutOfMemory: An operation ran out of memory before changing anything.
             NotFinite: An operation would produce NaN or infinity.
         """
-        while self._remaining:
-            match self._remaining[-1]:
+        while self._done < len(self._ops):
+            match self._ops[self._done]:
                 case Updates() as op:
                     self.bounded &= _update(op, runners)
                 case Copy(source, target):
@@ -230,7 +234,7 @@ class Job:
                 case Merge() as op:
                     _merge(op)
                     self.bounded = False
-            del self._remaining[-1]
+            self._done += 1
 
 
 def _cost(op: Op) -> float:

@@ -25,12 +25,13 @@ from paramserver.config import clip_factor, global_norm
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.dense.update_ops import Change, clipping_ops, update_ops
-from paramserver.shard.jobs import Job, Op
+from paramserver.shard.jobs import Job, Op, Updates
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, require_writable
-from paramserver_kernels.engine.magnitude import euclidean_norm
+from paramserver_kernels.engine.magnitude import BOUND, euclidean_norm
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
+from paramserver_kernels.optimizer import Update
 
 
 def is_alone_at(table: ShardTable, worker: PeerId, step: int) -> bool:
@@ -92,7 +93,8 @@ class StepTransaction:
         self._pool: ArrayPool = previous._pool if previous else ArrayPool(len(self._sources[0]))
         self._new_weights = self._pool.empty(size)
         self._new_state = tuple(self._pool.empty(size) for _ in slices[0].state)
-        self._is_intact = True
+        self._is_intact, self._clips = True, table.spec.optimizer.clips
+        self._reusable: tuple[Job, Update] | None = None
         if previous is not None and previous._table is table and previous.step == self.step:
             self._copy: Slice = previous._copy
         else:
@@ -144,21 +146,53 @@ class StepTransaction:
         table, copy = self._table, self._copy
         divisor = (examples if weight is None else weight) or 1.0
         norm = euclidean_norm(gradient) if norm is None else norm
-        change = Change(copy, gradient, 1 / divisor, norm, copy.weights.array)
-        change.learning_rate, change.state_scale = learning_rate, 1 / max(examples, 1)
-        change.new_state, self._new_state = self._new_state, ()
         self._is_intact = False  # an update in place cannot be undone
         try:
-            if table.spec.optimizer.clips:
-                change.clip = self._clip(gradient, divisor)
-            self._run_job(job := Job(update_ops(table, [change])))
+            clip = self._clip(gradient, divisor) if self._clips else 1.0
+            if self._reusable is not None:
+                job = self._reuse_job(gradient, 1 / divisor * clip, norm, learning_rate)
+            else:
+                change = Change(copy, gradient, 1 / divisor, norm, copy.weights.array, clip=clip)
+                change.learning_rate, change.state_scale = learning_rate, 1 / max(examples, 1)
+                job = self._plan_job(change)
+            self._run_job(job)
         except (NotFinite, HostOutOfMemory, OutOfMemory):
             return False
-        self._is_intact = True
-        copy.state, copy.bounded = change.new_state or copy.state, job.bounded
+        self._is_intact, copy.bounded = True, job.bounded
         copy.n += 1
         self.step += 1
         return copy.n not in table.awaited_updates
+
+    def _plan_job(self, change: Change) -> Job:
+        """Return the job of a step, and keep it if later steps differ only in gradient and scalars.
+
+        Planning each step anew would take a twentieth of a small model's time.
+        """
+        copy, optimizer = self._copy, self._table.spec.optimizer
+        change.new_state, self._new_state = self._new_state, ()
+        ops = update_ops(self._table, [change])
+        copy.state = change.new_state or copy.state
+        job = Job(ops)
+        if not (
+            change.new_state or self._table.spec.state or optimizer.phases or optimizer.reset_every
+        ):
+            match ops:
+                case [Updates(updates=[update], zeroed=[])]:
+                    self._reusable = job, update
+        return job
+
+    def _reuse_job(
+        self, gradient: Floats, scale: float, norm: float, learning_rate: float | None
+    ) -> Job:
+        """Return the job that `_plan_job` has kept, with the arguments of the next step."""
+        assert self._reusable is not None
+        (job, update), copy = self._reusable, self._copy
+        scheduled = self._table.spec.optimizer.hyperparameters_at(copy.n, learning_rate)
+        update.rate, update.momentum, update.step = scheduled
+        update.gradient, update.scale = gradient, scale
+        update.bounded = copy.bounded and norm < BOUND
+        job.rewind()
+        return job
 
     def _clip(self, gradient: Floats, divisor: float) -> float:
         """Clip a gradient by value, and return the factor that clips it by norm.

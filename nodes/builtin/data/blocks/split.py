@@ -18,6 +18,8 @@ from paramserver.base import Doubles, Floats
 
 READ_AHEAD = 2
 """The number of blocks to prefetch when rows are read in order."""
+MIN_RUN_ROWS = 256
+"""If the block changes more often than once in this many rows, the rows are first grouped by block."""
 
 
 class Split:
@@ -109,12 +111,11 @@ class Split:
             first, block = self._recent = self._starts[number], self._block(number)
             return self._decode(block[indices - first], x, y, w)
         numbers = np.searchsorted(self._starts, indices, side="right") - 1
-        if self._schema.ids is not None and len(cuts := np.flatnonzero(np.diff(numbers)) + 1) == 1:
+        cuts = np.flatnonzero(np.diff(numbers)) + 1
+        if len(cuts) <= max(len(indices) // MIN_RUN_ROWS, 1):
             # The end of one block and the start of the next need no reordering, which costs more.
-            halves = zip(numbers[[0, -1]].tolist(), np.split(indices, cuts), strict=True)
-            return self._decode_all(
-                (self._block(n)[i - self._starts[n]] for n, i in halves), x, y, w
-            )
+            runs = zip(numbers[[0, *cuts]].tolist(), np.split(indices, cuts), strict=True)
+            return self._decode_all((self._block(n)[i - self._starts[n]] for n, i in runs), x, y, w)
         order = np.argsort(numbers, kind="stable")
         parts = []
         for positions in np.split(order, np.flatnonzero(np.diff(numbers[order])) + 1):

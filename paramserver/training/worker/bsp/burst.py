@@ -16,6 +16,7 @@ from functools import cached_property
 
 from paramserver.base import Floats, Span, aligned, precise_clock
 from paramserver.client import PartialSum
+from paramserver.config import Window
 from paramserver.shard import Shard, StepTransaction
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.gradients import GradientNotFinite, metrics_of
@@ -30,6 +31,10 @@ MAX_STEP_SECONDS = 1.0
 """Longer steps are pushed. They would gain nothing, and the scheduler follows their microbatches."""
 MAX_BURST_SIZE = 1 << 24
 """The largest table, in elements, for which bursts are worth a second copy with its optimizer state."""
+PLANNED_STEPS = 16
+"""Steps are planned in groups, because the kernels displace the planning code from the cache."""
+
+_Microbatch = tuple[Leaf, Span, MicrobatchInfo]
 
 
 @dataclass(slots=True)
@@ -136,10 +141,10 @@ class Bursts:
         """Take steps until the burst's time is up, or somebody needs the table as it is."""
         transaction, deadline = burst.transaction, burst.started + BURST_SECONDS
         with transaction.working_in(self._weights):
-            for step, share, leaves in self._steps(burst):
-                if (total := self._sum(burst, step, share, leaves)) is None:
+            for step, window, microbatches in self._steps(burst):
+                if (total := self._sum(burst, step, window.epoch, microbatches)) is None:
                     return
-                computed, rate = self._now(), share.window.learning_rate
+                computed, rate = self._now(), window.learning_rate
                 goes_on = transaction.apply(
                     total.values, total.examples, total.weight, total.norm, rate
                 )
@@ -150,29 +155,40 @@ class Bursts:
                 if not goes_on or now >= deadline:
                     return
 
-    def _steps(self, burst: Burst) -> Iterator[tuple[int, Share, Sequence[Leaf]]]:
-        """Yield each remaining step of a burst, with its share and its microbatches."""
+    def _steps(self, burst: Burst) -> Iterator[tuple[int, Window, list[_Microbatch]]]:
+        """Yield each remaining step of a burst, with its window and its microbatches."""
         for share in burst.shares:
             leaves = leaves_of(Span(0, share.window.microbatches), self._thread.max_subtree)
-            for step in range(burst.transaction.step, share.end):
-                yield step, share, leaves
+            for first in range(burst.transaction.step, share.end, PLANNED_STEPS):
+                steps = range(first, min(first + PLANNED_STEPS, share.end))
+                yield from [(step, share.window, _plan(share, step, leaves)) for step in steps]
 
     def _sum(
-        self, burst: Burst, step: int, share: Share, leaves: Sequence[Leaf]
+        self, burst: Burst, step: int, epoch: int, microbatches: Sequence[_Microbatch]
     ) -> PartialSum | None:
         """Return the gradient of a whole step, or None if a microbatch's result is not finite."""
-        (window, ranges, _), free = share, self._free_buffers
-        summation, examples = Summation(self._table_name, step), len(window.minibatch(step))
-        for index, leaf in enumerate(leaves):
-            info = MicrobatchInfo(
-                step, index, len(leaves), examples, False, ranges, None, leaf.on_device
-            )
+        summation, free = Summation(self._table_name, step), self._free_buffers
+        for leaf, span, info in microbatches:
             out = free.pop() if free else aligned(self._weights.size)
-            weights, span = None if index else self._weights, window.microbatch(step, index)
-            result = self._thread.gradient(weights, window.epoch, span, out, info)
+            weights = None if info.microbatch else self._weights
+            result = self._thread.gradient(weights, epoch, span, out, info)
             if not result.finite:
                 burst.not_finite = result, leaf.describe(step)
                 return None
             burst.results.append((info, result))
             free += summation.add(leaf, result, out)
         return summation.stack[0]
+
+
+def _plan(share: Share, step: int, leaves: Sequence[Leaf]) -> list[_Microbatch]:
+    """Return each microbatch of a step: its place in the sum, its examples and its description."""
+    window, ranges, _ = share
+    examples = len(window.minibatch(step))
+    return [
+        (
+            leaf,
+            window.microbatch(step, index),
+            MicrobatchInfo(step, index, len(leaves), examples, False, ranges, None, leaf.on_device),
+        )
+        for index, leaf in enumerate(leaves)
+    ]
