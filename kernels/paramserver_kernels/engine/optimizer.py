@@ -118,19 +118,11 @@ def coefficients(
         beta1, beta2 = spec.beta1, spec.beta2
         step_size = rate / (1 - beta1**step)
         correction = (1 - beta2**step) ** -0.5
-    return Coefficients(
-        scale=np.float32(scale),
-        rate=np.float32(step_size),
-        decay_factor=np.float32(1 - rate * spec.weight_decay),
-        beta1=np.float32(beta1),
-        beta2=np.float32(beta2),
-        one_minus_beta1=np.float32(1 - beta1),
-        one_minus_beta2=np.float32(1 - beta2),
-        correction=np.float32(correction),
-        epsilon=np.float32(spec.epsilon),
-        decay=np.float32(spec.weight_decay),
-        l1=np.float32(spec.l1),
-    )
+    decay_factor = 1 - rate * spec.weight_decay
+    betas = beta1, beta2, 1 - beta1, 1 - beta2
+    constants = spec.epsilon, spec.weight_decay, spec.l1
+    values = scale, step_size, decay_factor, *betas, correction, *constants
+    return Coefficients(*np.array(values, np.float32))  # one conversion is faster than eleven
 
 
 def is_plain_sgd(spec: OptimizerSpec) -> bool:

@@ -4,13 +4,15 @@ Source: Salmon, Moraes, Dror, Shaw, "Parallel Random Numbers: As Easy as 1, 2, 3
 constants and known-answer vectors as in the authors' Random123.
 """
 
+from typing import Any
+
 import numpy as np
 
 ROUNDS = 10
-_MULTIPLIERS = (np.uint64(0xD2511F53), np.uint64(0xCD9E8D57))
+_MULTIPLIERS = (0xD2511F53, 0xCD9E8D57)
 _WEYL = (0x9E3779B9, 0xBB67AE85)
-_LOW = np.uint64(0xFFFFFFFF)
-_SHIFT = np.uint64(32)
+_LOW = 0xFFFFFFFF
+_SHIFT = 32
 
 
 def philox4x32(counter: np.ndarray, key: tuple[int, int]) -> np.ndarray:
@@ -23,20 +25,22 @@ def philox4x32(counter: np.ndarray, key: tuple[int, int]) -> np.ndarray:
     Returns:
         uint32[n,4].
     """
-    c0, c1, c2, c3 = (counter[:, word].astype(np.uint64) for word in range(4))
-    k0, k1 = key
+    # For one counter, as in the seed of a shuffle, Python's integers are much faster than arrays.
+    words: Any = counter[0].tolist() if len(counter) == 1 else counter.T.astype(np.uint64, "C")
+    c0, c1, c2, c3 = words
+    k0, k1 = map(int, key)
     for _ in range(ROUNDS):
         product0 = _MULTIPLIERS[0] * c0
         product1 = _MULTIPLIERS[1] * c2
         c0, c1, c2, c3 = (
-            (product1 >> _SHIFT) ^ c1 ^ np.uint64(k0),
+            (product1 >> _SHIFT) ^ c1 ^ k0,
             product1 & _LOW,
-            (product0 >> _SHIFT) ^ c3 ^ np.uint64(k1),
+            (product0 >> _SHIFT) ^ c3 ^ k1,
             product0 & _LOW,
         )
         k0 = (k0 + _WEYL[0]) & 0xFFFFFFFF
         k1 = (k1 + _WEYL[1]) & 0xFFFFFFFF
-    return np.stack((c0, c1, c2, c3), axis=1).astype(np.uint32)
+    return np.column_stack((c0, c1, c2, c3)).astype(np.uint32)
 
 
 def counters(first: int, blocks: int) -> np.ndarray:

@@ -162,6 +162,8 @@ class ModelCompute:
         if stop <= start:
             return self._empty_result(weights, out, accumulation)
         self._prepare("train", epoch, start, stop)
+        if self._gradient_chunks == 1:
+            return self._gradient(weights, epoch, Span(start, stop), out, info, accumulation)
         # A short minibatch takes fewer passes: batch normalization cannot use a single example.
         passes = min(self._gradient_chunks, (stop - start) // self._model.min_batch_rows)
         first, *others = Span(start, stop).split(max(passes, 1))

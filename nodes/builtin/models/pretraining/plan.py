@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -154,7 +155,8 @@ class Pretraining:
 
     def stage_at(self, epoch: int) -> int | None:
         """Return the index of the stage that trains in `epoch`, or None during fine-tuning."""
-        return next((i for i, end in enumerate(self.start_epochs[1:]) if epoch < end), None)
+        starts = self.start_epochs
+        return bisect_right(starts, epoch) - 1 if epoch < starts[-1] else None
 
     def layers(self) -> tuple[PretrainedLayer, ...]:
         """Return the name and epoch count of each pretraining stage, for the run's `RunSpec`."""
