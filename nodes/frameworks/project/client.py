@@ -36,8 +36,8 @@ class ProjectClient:
     async def fetch_manifest(self, digest: str) -> ProjectManifest:
         """Return the manifest with the hash ``digest``, or raise `BadMessage`.
 
-        The digest comes from the worker's command line. So whoever has started the worker decides what
-        it executes, and not whoever answers in the driver's place.
+        The digest comes from the worker's command line. So the worker's launcher decides what it
+        executes, and a peer that impersonates the driver cannot.
         """
         text = await self._fetch_list(None)
         if content_hash(text) != digest:

@@ -150,7 +150,9 @@ def test_a_peer_gets_its_gpu_and_the_others_queue(spark: Any) -> None:
 
 def test_another_version_or_none_is_one_line(spark: Any, tmp_path: Path) -> None:
     peer = {"a": PeerCommand("paramserver", ("start", "--name", "a"))}
-    with launched(spark, peer, BootstrapInfo(bytes(32), "127.0.0.1:1", True, "0.0.1")) as launcher:
+    with launched(
+        spark, peer, BootstrapInfo(bytes(32), "127.0.0.1:1", remote=True, version="0.0.1")
+    ) as launcher:
         error = exit_error(launcher, "a")
     assert isinstance(error, NotReady)
     assert "install the same version" in str(error)
