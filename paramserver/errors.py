@@ -4,6 +4,7 @@
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── BadCheckpoint
+    │   ├── UnknownVersion
     │   ├── DirectoryInUse
     │   ├── LockLost
     │   └── ClientClosed
@@ -105,6 +106,10 @@ class ConfigurationError(UserError):
 
 class BadCheckpoint(UserError):
     """A checkpoint is corrupt, incomplete, or belongs to another run."""
+
+
+class UnknownVersion(UserError):
+    """A run has no version with this number, or has deleted it."""
 
 
 class DirectoryInUse(UserError):

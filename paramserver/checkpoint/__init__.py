@@ -6,6 +6,7 @@ not keep old versions of slices in memory (`paramserver.shard`).
 `docs/concepts/checkpoints.md` describes the design, which is the same for tables and for runs.
 
 - `log` commits checkpoints, fences earlier writers and deletes old checkpoints. Start reading there.
+- `retention` decides which checkpoints and versions stay.
 - `manifest` describes one checkpoint, and `messages` defines the requests to the shards.
 - `service` assembles a shard's components, and `calls` runs their blocking calls on threads.
 - `slices` pins slices on their primaries, and moves them to and from a checkpoint's files.
@@ -24,7 +25,8 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.checkpoint.calls import StorageCalls
     from paramserver.checkpoint.log import MIN_KEPT, READ_BYTES, CheckpointLog
-    from paramserver.checkpoint.manifest import Manifest, decode_manifest, encode_manifest
+    from paramserver.checkpoint.manifest import Manifest, Version, decode_manifest, encode_manifest
+    from paramserver.checkpoint.retention import Retention
     from paramserver.checkpoint.rows import (
         ROWS_PREFIX,
         MappedRows,
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
         row_tensors,
         write_rows,
     )
+    from paramserver.checkpoint.runs.chains import read_rows, read_weights
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
     from paramserver.checkpoint.runs.export import ModelExport, export_model
     from paramserver.checkpoint.runs.run_log import RunLog, digest_of
@@ -53,6 +56,7 @@ if TYPE_CHECKING:
         refuse_remains,
         run_location,
     )
+    from paramserver.checkpoint.runs.versions import ListedVersion, VersionReader
     from paramserver.checkpoint.saved_map import (
         coordinator_directory,
         keep_map_saved,

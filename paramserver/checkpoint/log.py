@@ -7,7 +7,7 @@ All calls block. The log's directory has these files:
     log/SEGMENT-NUMBER.damaged     says that a restore has given this checkpoint up
     log/SEGMENT-NUMBER.superseded  says that the user has continued the run from an older checkpoint
     log/dropped                    says that the table was dropped
-    SEGMENT-NUMBER-NAME/           the files that a manifest lists
+    SEGMENT-NUMBER-NAME/           the files that a checkpoint has written; later ones may inherit some
 
 A checkpoint is committed by creating its manifest at the next position, which only one writer can
 do. The manifest is created after all other files, so a checkpoint is either complete or absent.
@@ -40,8 +40,9 @@ Seals and markers are empty files, so that a table can be restored and dropped o
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -53,6 +54,7 @@ from paramserver.checkpoint.manifest import (
     decode_manifest,
     encode_manifest,
 )
+from paramserver.checkpoint.retention import Retention, Summary, independent, retained
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.errors import BadCheckpoint, Fenced, NotReady, Rejected, StorageFailed
 
@@ -63,7 +65,10 @@ READ_BYTES = 16 << 20
 _TOMBSTONE = "log/dropped"
 _POSITION = re.compile(r"(?:log/)?(\d{6,15})-(\d{10,15})(.*)")
 _IN_LOG = re.compile(r"\.(json|ack|damaged|superseded)(\.[0-9a-f]{16}\.part)?")
-_IN_FOLDER = re.compile(r"-(attempt[0-9]+-step[0-9]+-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+")
+_IN_FOLDER = re.compile(
+    r"-(attempt[0-9]+-step[0-9]+(-version[0-9]+)?-[0-9a-f]+|[0-9a-f]+(-[0-9]+)?)/[^/]+"
+)
+_VERSION = re.compile(r"-version([0-9]{1,18})-")
 
 
 class LogPosition(NamedTuple):
@@ -118,12 +123,24 @@ class LogListing(NamedTuple):
         return next((one for one in self.checkpoints if one not in self.damaged), None)
 
 
+def _version_numbers(keys: Iterable[str], listing: LogListing) -> dict[int, LogPosition]:
+    """Return the position of each version that has a folder among ``keys``, by its number."""
+    numbers = {}
+    for folder in sorted({key.partition("/")[0] for key in keys}):
+        position, name = parse_position(folder)
+        is_unfinished = position == listing.next or position in listing.seals
+        if position is not None and not is_unfinished and (match := _VERSION.search(name)):
+            numbers[int(match[1])] = position
+    return numbers
+
+
 class CheckpointLog:
     """The checkpoints in ``directory``. Every method may also raise the errors of `Directory`."""
 
     def __init__(self, directory: Directory) -> None:
         self.directory = directory
         self.location = directory.location
+        self._summaries: dict[bytes, Summary] = {}  # by the hash of their manifests
 
     def listing(self) -> LogListing:
         """Read the state of the log without changing it."""
@@ -205,6 +222,8 @@ class CheckpointLog:
         if newest.segment == segment and manifest.owner != owner:
             raise self._fenced()  # two writers have started this segment at the same moment
         is_valid = newest in listing.acknowledged - listing.damaged and self._is_complete(manifest)
+        if is_valid and manifest.chain:
+            is_valid = manifest.sizes.items() <= self.directory.list("").items()
         return listing.next, manifest if is_valid else None
 
     def _check_writable(self, listing: LogListing, segment: int) -> None:
@@ -302,7 +321,7 @@ class CheckpointLog:
 
     def damaged(self, key: str, reason: str) -> BadCheckpoint:
         """Return the error that reports the file ``key`` as damaged."""
-        return BadCheckpoint(f"{self.location}/{key} is damaged ({reason})")
+        return BadCheckpoint(f"{self.location}/{key} is damaged ({reason})", file=key)
 
     def give_up(self, position: LogPosition) -> None:
         """Record that a checkpoint is damaged, so that `collect` keeps another one in its place."""
@@ -312,14 +331,37 @@ class CheckpointLog:
         """Record that the later checkpoints do not descend from this one, so none falls back to it."""
         self.directory.create(f"log/{position}.superseded", b"")
 
-    def _is_complete(self, manifest: Manifest, sizes: Mapping[str, int] | None = None) -> bool:
-        """Return True if each file of a checkpoint exists and has the size that its manifest lists."""
-        sizes = sizes if sizes is not None else self.directory.list(manifest.folder)
-        files = manifest.files.items()
-        return all(sizes.get(f"{manifest.folder}/{name}") == file.size for name, file in files)
+    def _is_complete(self, manifest: Manifest) -> bool:
+        """Return True if each file that a checkpoint has written has the size in its manifest."""
+        sizes, own = self.directory.list(manifest.folder), f"{manifest.folder}/"
+        expected = manifest.sizes.items()
+        return all(sizes.get(key) == size for key, size in expected if key.startswith(own))
 
-    def collect(self, keep: int) -> None:
+    def last_version(self) -> int:
+        """Return the highest number that a version may have had, even a damaged one; 0 if none."""
+        listing = self.listing()
+        numbers = _version_numbers(self.directory.list(""), listing)
+        for summary in self._summarize(listing.checkpoints).values():  # their folders may be lost
+            numbers |= _version_numbers(summary.sizes, listing)
+        return max(numbers, default=0)
+
+    def _summarize(self, positions: Iterable[LogPosition]) -> dict[LogPosition, Summary]:
+        """Return the intact manifests at ``positions``. Those of the last call are not parsed again."""
+        found, summaries = {}, {}
+        for position in positions:
+            content = self.directory.read(f"log/{position}.json", MAX_MANIFEST_BYTES) or b""
+            digest = blake3(content).digest()
+            with contextlib.suppress(BadCheckpoint):
+                summary = self._summaries.get(digest) or Summary.of(decode_manifest(content))
+                found[position] = summaries[digest] = summary
+        self._summaries = summaries
+        return found
+
+    def collect(self, keep: int, versions: int = 0, days: int = 0) -> LogPosition | None:
         """Delete all but the newest ``keep`` verified checkpoints, and the files of failed writes.
+
+        Older checkpoints stay if `retained` needs them: ``versions`` and ``days`` are those of
+        `Retention`. A file stays for as long as a checkpoint that stays inherits it.
 
         The invariant is that damage to one checkpoint never causes the deletion of another that is
         still needed. A checkpoint counts toward ``keep`` only if its manifest is intact, all its files
@@ -333,27 +375,43 @@ class CheckpointLog:
 
         A folder counts as a failed write only if a seal or another manifest has taken its position.
         Without a record, its writer may still commit it, or its manifest may have been lost.
+
+        Returns:
+            The last checkpoint that counts and shares no file with the newest, if the newest counts.
         """
         listing, sizes = self.listing(), self.directory.list("")
-        folders: dict[LogPosition, str] = {}
-        kept: list[LogPosition] = []
-        for position in listing.lineage:
-            if len(kept) < keep and (manifest := self._read_if_intact(position)) is not None:
-                folders[position] = f"{manifest.folder}/"
-                if position not in listing.damaged and self._is_complete(manifest, sizes):
-                    kept.append(position)
-        if kept[:1] != listing.checkpoints[:1]:
-            return
-        oldest = kept[-1] if len(kept) == keep else LogPosition(0, 0)
+        summaries = self._summarize(listing.lineage)
+        counted = {
+            position: summary
+            for position, summary in summaries.items()
+            if position not in listing.damaged and summary.sizes.items() <= sizes.items()
+        }
+        positions, intact = [*counted], [*counted.values()]
+        if positions[:1] != listing.checkpoints[:1]:
+            return None
+        oldest = positions[keep - 1] if len(positions) >= keep else LogPosition(0, 0)
+        kept = retained(intact, Retention(keep, versions, days))
+        needed = {key for summary in kept for key in summary.sizes}
+        records = {position for position, summary in counted.items() if summary in kept}
+        numbers = _version_numbers(sizes, listing)
+        # Even a damaged version stays while it has the highest number, or that would be used again.
+        highest = numbers[max(numbers)] if numbers else None
 
         def is_garbage(key: str) -> bool:
-            if (position := _own_position(key)) is None or position >= listing.next:
+            if key in needed or (position := _own_position(key)) is None:
                 return False
-            if position < oldest or key.startswith("log/"):
-                return position < oldest
-            return position in listing.seals or not key.startswith(folders.get(position, ""))
+            if position >= listing.next:
+                return False
+            if position < oldest and position != highest and position not in records:
+                return True
+            if key.startswith("log/"):
+                return False
+            folder = f"{summaries[position].folder}/" if position in summaries else ""
+            return position in listing.seals or not key.startswith(folder)
 
         self._delete(filter(is_garbage, sizes))
+        spare = independent(intact)
+        return positions[intact.index(spare)] if spare else None
 
     def abandon(self, folders: Iterable[str]) -> None:
         """Delete the files of checkpoints that will never be committed."""

@@ -19,7 +19,7 @@ from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress
 
-FORMAT = "paramserver-checkpoint/7"
+FORMAT = "paramserver-checkpoint/8"
 MAX_MANIFEST_BYTES = 32 << 20
 
 
@@ -42,6 +42,28 @@ class SavedRun(FrozenModel):
     progress: SavedProgress
 
 
+class Version(FrozenModel):
+    """The record of a checkpoint that a run has taken at the end of a file of data.
+
+    Attributes:
+        number: Set by the commit. It starts at 1 and only rises, also after a fallback or a rollback.
+        time: Set by the commit, to its time in Unix seconds.
+        file: The name of the file that was learned last.
+        position: That file's position in the run's file log.
+        examples: The number of examples in that file.
+        score: The model's metrics on that file before it was learned.
+        restored_from: The number of the version of which a rollback has made this copy.
+    """
+
+    number: Count = 0
+    time: Seconds = 0.0
+    file: str | None = None
+    position: Count = 0
+    examples: Count = 0
+    score: dict[str, float] = Field(default_factory=dict)
+    restored_from: Count | None = None
+
+
 class Manifest(FrozenModel):
     """A complete checkpoint.
 
@@ -53,10 +75,14 @@ class Manifest(FrozenModel):
         time: When the checkpoint started, in Unix seconds. The checkpoint contains every push that was
             acknowledged by then.
         shards: The number of shards that held the table.
-        folder: The folder of the checkpoint's files.
+        folder: The folder of the files that the checkpoint has written.
         slices: The version and the files of each slice; see `has_slices`.
         opaque: Further files by name, whose content only the run's task interprets.
         run: The state of the run; None for a table of the client library.
+        chain: The folders of the earlier checkpoints whose files it inherits, the newest first; see
+            `paramserver.checkpoint.runs.chains`.
+        parent: The folder of the previous checkpoint, if every slice has an increment since that one.
+        version: Its record, if the checkpoint is a version.
     """
 
     table: Annotated[str, Field(min_length=1, max_length=200)]
@@ -68,12 +94,19 @@ class Manifest(FrozenModel):
     slices: tuple[StoredSlice, ...]
     opaque: dict[FileName, FileDigest] = Field(default_factory=dict)
     run: SavedRun | None = None
+    chain: tuple[Folder, ...] = ()
+    parent: Folder | None = None
+    version: Version | None = None
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         slices = self.spec.slices if self.run is None or has_slices(self.run.spec) else 0
         if len(self.slices) != slices or not all(one.files for one in self.slices):
             raise ValueError(f"it does not list the files of {slices} slices")
+        if any(file.age > len(self.chain) for one in self.slices for file in one.files):
+            raise ValueError("its chain lacks the folder of a file")
+        if self.parent is not None and self.parent >= self.folder:
+            raise ValueError("its parent is not an earlier checkpoint")
         if self.run is None:
             return self
         spec, progress, consistency = self.run.spec, self.run.progress, self.spec.consistency
@@ -86,12 +119,36 @@ class Manifest(FrozenModel):
 
     @property
     def files(self) -> dict[str, FileDigest]:
-        """All files in the checkpoint's folder, by name."""
+        """All files of the checkpoint by name, including the inherited ones."""
         return self.opaque | {
             slice_file_name(index, number): FileDigest(file.size, file.hash)
             for index, stored in enumerate(self.slices)
             for number, file in enumerate(stored.files)
         }
+
+    @property
+    def folders(self) -> dict[str, str]:
+        """The folder of each of the `files`, by name."""
+        by_age = self.folder, *self.chain
+        return dict.fromkeys(self.opaque, self.folder) | {
+            slice_file_name(index, number): by_age[file.age]
+            for index, stored in enumerate(self.slices)
+            for number, file in enumerate(stored.files)
+        }
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        """The size of each of the `files`, by its key in the log's directory."""
+        folders = self.folders
+        return {f"{folders[name]}/{name}": file.size for name, file in self.files.items()}
+
+    def flattened(self) -> Manifest:
+        """Return the manifest for a copy that has all files in its own folder."""
+        slices = tuple(
+            stored._replace(files=[file._replace(age=0) for file in stored.files])
+            for stored in self.slices
+        )
+        return self.model_copy(update={"slices": slices, "chain": (), "parent": None})
 
 
 def has_slices(spec: RunSpec) -> bool:

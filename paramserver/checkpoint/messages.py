@@ -25,20 +25,48 @@ class SliceFile(NamedTuple):
         hash: Its BLAKE3 hash.
         store: If the file holds rows of a sparse table, the index of the row store that they belong to.
         rows: If the file holds rows of a sparse table, the number of rows.
+        layer: 0 for a file of the full copy. The files of one increment have the same number, which is
+            higher than those of earlier increments.
+        age: How many checkpoints ago the file was written, which tells its folder.
     """
 
     size: Annotated[int, Field(ge=0, le=MAX_FILE_BYTES)]
     hash: str
     store: Count
     rows: Count
+    layer: Count = 0
+    age: Count = 0
 
 
 class StoredSlice(NamedTuple):
-    """A slice in a checkpoint: its update count, its BSP step, and its files."""
+    """A slice in a checkpoint.
+
+    Attributes:
+        updates: Its update count.
+        step: Its BSP step.
+        files: Its files. The records of later ones replace those of earlier ones.
+        has_increment: True if the files include the `Increment` that was asked for, even an empty one.
+        expiry: The ``expire_after`` of each sparse table. A resumed run may have another, which must
+            not revive the expired rows in older files.
+    """
 
     updates: Count
     step: Count
     files: list[SliceFile]
+    has_increment: bool = False
+    expiry: tuple[Count | None, ...] = ()
+
+
+class Increment(NamedTuple):
+    """A request for the rows that have changed since the checkpoint with the folder ``parent``.
+
+    ``inherited`` is the number of files of rows that each slice takes over from that checkpoint. If it
+    is None, a new chain starts, and the increment follows a full copy. A primary that does not know a
+    slice's changes writes only a full copy.
+    """
+
+    parent: Folder
+    inherited: tuple[Count, ...] | None
 
 
 class PendingFile(NamedTuple):
@@ -137,6 +165,7 @@ class WriteSlices(RequestMessage[TransferStatus]):
         path: The location of the run's checkpoints, if the table belongs to a run. The files pass
             through the driver if this is None, or if the primary does not have that storage.
         known: The files that the driver is already relaying, which the reply does not list again.
+        increment: The increment to write, if any.
     """
 
     table: str
@@ -146,6 +175,7 @@ class WriteSlices(RequestMessage[TransferStatus]):
     exact: bool = True
     path: StoragePath | None = None
     known: tuple[PendingFile, ...] = ()
+    increment: Increment | None = None
 
 
 class LastCheckpoint(NamedTuple):
@@ -246,8 +276,8 @@ class RelayFile(RequestMessage[Acknowledged]):
 class LoadSlices(RequestMessage[TransferStatus]):
     """Make a primary load the ``slices`` of a run from their ``stored`` files, and replicate them.
 
-    Slices that have weights are skipped. Repeat the request to keep waiting. `WriteSlices` describes
-    the other attributes.
+    Slices that have weights are skipped. Repeat the request to keep waiting. ``chain`` has the folders
+    of inherited files, as in the manifest. `WriteSlices` describes the other attributes.
     """
 
     table: str
@@ -257,3 +287,4 @@ class LoadSlices(RequestMessage[TransferStatus]):
     stored: list[StoredSlice]
     path: StoragePath | None = None
     known: tuple[PendingFile, ...] = ()
+    chain: tuple[Folder, ...] = ()

@@ -45,6 +45,8 @@ def load_rows(
 ) -> None:
     """Add records from a checkpoint to the rows that slice ``index`` will be restored with.
 
+    A record that consists of NaN deletes its row.
+
     Raises:
         BadMessage: A key belongs to another slice.
         NonFinite, OutOfMemory: See `restore`.
@@ -52,7 +54,8 @@ def load_rows(
     offsets = slice_offsets(block.keys, len(table.bounds) - 1)
     if offsets[index + 1] - offsets[index] != len(block.keys):
         raise BadMessage(f"cannot load slice {table.name}/{index}: a row belongs to another slice")
-    if not np.isfinite(block.values).all():
+    finite = np.isfinite(block.values)
+    if not finite.all() and not np.isnan(block.values[~finite.all(axis=1)]).all():
         raise NonFinite(f"cannot load table {table.name!r}: its rows contain NaN or infinity")
     partition.load(store, block)
 

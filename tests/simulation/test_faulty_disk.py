@@ -35,6 +35,10 @@ def test_every_restore_is_the_last_checkpoint_an_announced_fallback_or_a_refusal
         if result.failure is not None
     )
     assert any(result.events.get("restores") for result in results)
+    assert any(result.events.get("increments") for result in results)
+    if len(seeds) > DEFAULT_SEEDS:
+        for event in "deletions", "expiries", "restored increments", "fallbacks across chains":
+            assert any(result.events.get(event) for result in results), event
 
 
 def test_a_seed_with_a_hanging_disk_replays_exactly() -> None:

@@ -98,6 +98,8 @@ class RecipeTask:
             cluster_options=resume_options(self.recipe, join),
             restores_best=self.recipe.early_stopping.restore_best,
             model_info=self.model_info,
+            keep_versions=checkpoint.keep_versions,
+            keep_days=checkpoint.keep_days,
         )
 
     def model_info(self) -> bytes:

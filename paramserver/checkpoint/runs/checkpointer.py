@@ -12,17 +12,19 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import logging
 import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from paramserver.base import Floats
+from paramserver.base import Floats, gather_or_cancel
 from paramserver.checkpoint.calls import THREADS, StorageCalls
 from paramserver.checkpoint.log import MIN_KEPT
-from paramserver.checkpoint.manifest import Manifest, SavedRun
+from paramserver.checkpoint.manifest import Manifest, SavedRun, Version
 from paramserver.checkpoint.messages import (
+    Increment,
     LoadSlices,
     PendingFile,
     RelayFile,
@@ -32,7 +34,9 @@ from paramserver.checkpoint.messages import (
     TransferStatus,
     WriteSlices,
 )
+from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.rows import MappedRows
+from paramserver.checkpoint.runs import chains
 from paramserver.checkpoint.runs.export import ModelExport
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import Checkpoint, attempt_and_step, folder_name, step_of
@@ -53,6 +57,8 @@ from paramserver.errors import (
 )
 from paramserver.scheduler import Run, SavedProgress
 from paramserver.scheduler.messages import ResumeRun
+
+_log = logging.getLogger(__name__)
 
 _OPERATOR_KEYS = ("learning_rate", "batch_size", "disabled")
 """The keys of the scheduler's state that an operator can change while a run is paused."""
@@ -84,6 +90,8 @@ class Checkpointer:
         self._slots = asyncio.Semaphore(THREADS)  # limits the files in this process's memory
         self._tries = itertools.count(1)
         self._named: Checkpoint | None = None  # the checkpoint that the user chose to resume from
+        self._last_folder: str | None = None  # of the last try, if it was committed
+        self._has_two_chains = False
         self.relays_next = False
 
     def close(self) -> None:
@@ -96,9 +104,10 @@ class Checkpointer:
         opaque_files: Callable[[Mapping[str, object]], Awaitable[Sequence[Path]]],
         check: Callable[[Checkpoint], Awaitable[None]],
         *,
-        keep: int,
+        keep: Retention,
         training: bool = False,
         script_step: int | None = None,
+        version: Version | None = None,
     ) -> Checkpoint:
         """Try once to take a checkpoint. If nothing has changed, the last checkpoint is returned.
 
@@ -106,10 +115,11 @@ class Checkpointer:
             log: Where to commit the checkpoint.
             opaque_files: Returns further files for the checkpoint, given the scheduler's state.
             check: Called just before the commit. It can raise an error to prevent the commit.
-            keep: The number of checkpoints to keep. Only `MIN_KEPT` are kept if the disk is full.
+            keep: What to keep. If the disk is full, only the versions and `MIN_KEPT` checkpoints stay.
             training: False if the run has ended. The shards then reserve no memory for updates during
                 the checkpoint.
             script_step: In a script's run, the step at which the state in ``opaque_files`` was saved.
+            version: The record that makes the checkpoint a version. This call sets its number and time.
 
         Raises:
             StorageFailed: The directory is full or unavailable.
@@ -127,20 +137,36 @@ class Checkpointer:
                     state, snapshot = await self.snapshots.take(pin)
                 else:
                     state, snapshot = await self.snapshots.take_after(script_step, pin)
-                version = spec.attempt, step_of(state)
-                if training and previous and previous.owner == log.owner:
+                moment = spec.attempt, step_of(state)
+                if (training or version) and previous and previous.owner == log.owner:
                     last = Checkpoint.of(checkpoints, previous)
                     same_settings = all(last.run[key] == state[key] for key in _OPERATOR_KEYS)
-                    if same_settings and attempt_and_step(previous.folder) == version:
+                    is_same = same_settings and attempt_and_step(previous.folder) == moment
+                    if is_same and (version is None or _has_record(previous, version)):
                         log.newest = previous
                         return last
                 files = await opaque_files(state)
-                folders.append(folder_name(position, *version, f"{log.owner}{next(self._tries):x}"))
-                await self._collect(log, keep)  # frees the room that a crashed driver's files take
+                number = await run(log.next_version, previous) if version else 0
+                writer = f"{log.owner}{next(self._tries):x}"
+                folders.append(folder_name(position, *moment, writer, number))
+                parent = previous if previous and previous.folder == self._last_folder else None
+                self._last_folder, increment = None, None
+                if parent is None:
+                    await self._collect(log, keep)  # frees the room that a failed try's files take
+                elif spec.table.rows and (training or version or script_step is not None):
+                    increment = await self._plan_increment(log, parent, version)
                 path = None if self.relays_next else _path_of(checkpoints.directory)
                 self.relays_next = bool(path and snapshot)  # in case the shards' storage fails
                 write = FolderFiles(self._calls, checkpoints, folders[0]).write
-                slices = await self._write(snapshot, folders[0], path, write) if snapshot else []
+                slices = (
+                    await self._write(snapshot, folders[0], path, write, increment)
+                    if snapshot
+                    else []
+                )
+            chain: tuple[str, ...] = ()
+            if parent and increment and increment.inherited is not None:
+                slices, chain = chains.extend(parent, slices)
+            has_increments = all(stored.has_increment for stored in slices)
             manifest = Manifest(
                 table=spec.table_name,
                 spec=spec.table,
@@ -154,28 +180,70 @@ class Checkpointer:
                     for file in files
                 },
                 run=SavedRun(spec=spec, progress=SavedProgress.from_dict(state, spec)),
+                chain=chain,
+                parent=increment.parent if increment and has_increments else None,
             )
-            await check(checkpoint := Checkpoint.of(checkpoints, manifest))
+            await check(Checkpoint.of(checkpoints, manifest))
         except ParamserverError as error:
             with contextlib.suppress(ParamserverError):
                 await run(checkpoints.abandon, folders)
             # An outage is no reason to delete checkpoints. Only the text of a shard's error arrives.
             if any(os.strerror(full) in str(error) for full in (errno.ENOSPC, errno.EDQUOT)):
-                await self._collect(log, MIN_KEPT)
+                await self._collect(log, keep._replace(checkpoints=MIN_KEPT))
             raise
+        if version is not None:
+            record = version.model_copy(update={"number": number, "time": time.time()})
+            manifest = manifest.model_copy(update={"version": record})
         await run(log.commit, position, manifest)
-        self.relays_next = False
+        self._last_folder, self.relays_next = manifest.folder, False
         if self._named is not None:
             await run(log.supersede_after, self._named)
         await self._collect(log, keep)
-        return checkpoint
+        return Checkpoint.of(checkpoints, manifest)
 
-    async def _collect(self, log: RunLog, keep: int) -> None:
+    async def _plan_increment(
+        self, log: RunLog, parent: Manifest, version: Version | None
+    ) -> Increment | None:
+        """Decide whether the checkpoint after ``parent`` continues its chain, or starts another.
+
+        A chain grows only while an older one is there to fall back to. A ``version`` that starts a
+        chain has an increment beside its full copy, so that a service need not load all rows again.
+        """
+        may_extend = self._has_two_chains and chains.can_extend(parent)
+        if may_extend and (version is None or await self._has_intact_increment(log, parent)):
+            return Increment(parent.folder, tuple(len(one.files) - 1 for one in parent.slices))
+        return Increment(parent.folder, None) if version else None
+
+    async def _has_intact_increment(self, log: RunLog, manifest: Manifest) -> bool:
+        """Read back a checkpoint's increment. No service could get past a corrupt one in its chain."""
+        files = FolderFiles(self._calls, log.checkpoints, manifest.folder)
+
+        async def verify(index: int, stored: StoredSlice) -> None:
+            for number, file in enumerate(stored.files):
+                if file.layer and not file.age:
+                    await files.read(index, number, file)
+
+        try:
+            await gather_or_cancel(itertools.starmap(verify, enumerate(manifest.slices)))
+        except BadCheckpoint as error:
+            _log.warning("%s: the next version is a full copy", error)
+            position = Checkpoint.of(log.checkpoints, manifest).position
+            await self._calls.run(log.checkpoints.give_up, position)
+            return False
+        return True
+
+    async def _collect(self, log: RunLog, keep: Retention) -> None:
+        self._has_two_chains = False
         with contextlib.suppress(ParamserverError):  # the next checkpoint tries again
-            await self._calls.run(log.checkpoints.collect, max(keep, MIN_KEPT))
+            self._has_two_chains = await self._calls.run(log.collect, keep)
 
     async def _write(
-        self, snapshot: Snapshot, folder: str, path: StoragePath | None, write: _Write
+        self,
+        snapshot: Snapshot,
+        folder: str,
+        path: StoragePath | None,
+        write: _Write,
+        increment: Increment | None = None,
     ) -> list[StoredSlice]:
         """Have the primaries write a snapshot, and pass the files that they send to ``write``."""
         spec, router = self._spec, self._router
@@ -193,7 +261,9 @@ class Checkpointer:
                 await write(file.slice, file.number, [content])
                 router.record_progress(file.size)
 
-        message = WriteSlices(spec.table_name, snapshot.id, folder, snapshot.target, path=path)
+        message = WriteSlices(
+            spec.table_name, snapshot.id, folder, snapshot.target, path=path, increment=increment
+        )
         slices = await snapshot.primaries.write(message, relay)
         if [(one.updates, one.step) for one in slices] != snapshot.versions:
             raise NotReady(f"the shards of run {spec.name} wrote other versions than they pinned")
@@ -211,8 +281,7 @@ class Checkpointer:
         self, checkpoint: Checkpoint, export: ModelExport, *, rows: bool = True
     ) -> None:
         """Read the weights of a checkpoint; raise `BadCheckpoint` if it is damaged."""
-        files = FolderFiles(self._calls, checkpoint.log, checkpoint.manifest.folder)
-        await export.read_from(files, checkpoint.manifest.slices, rows=rows)
+        await export.read_from(checkpoint, rows=rows)
 
     async def restore(self, checkpoint: Checkpoint) -> None:
         """Have the shards load a checkpoint, and resume the run from its state.
@@ -223,10 +292,11 @@ class Checkpointer:
             ShardFull: The rows exceed ``cluster.shard_memory``.
         """
         folder, slices = checkpoint.manifest.folder, checkpoint.manifest.slices
-        read = FolderFiles(self._calls, checkpoint.log, folder).read
+        chain = checkpoint.manifest.chain
+        read = FolderFiles(self._calls, checkpoint.log, folder, chain).read
         self._named = checkpoint if checkpoint.is_named else None
         if slices:
-            await self._load(slices, folder, _path_of(checkpoint.log.directory), read)
+            await self._load(slices, folder, _path_of(checkpoint.log.directory), read, chain)
         await self._resume(checkpoint.run, max((one.updates for one in slices), default=0))
 
     async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
@@ -240,7 +310,12 @@ class Checkpointer:
         await self._router.pool.request(self._scheduler(), message, timeout=self._spec.timeout)
 
     async def _load(
-        self, slices: Sequence[StoredSlice], folder: str, path: StoragePath | None, read: _Read
+        self,
+        slices: Sequence[StoredSlice],
+        folder: str,
+        path: StoragePath | None,
+        read: _Read,
+        chain: tuple[str, ...] = (),
     ) -> None:
         """Have the primaries load ``slices``, and wait for as long as they make progress."""
         spec, failed = self._spec, set[tuple[int, ...]]()
@@ -253,7 +328,7 @@ class Checkpointer:
             async def poll(known: list[PendingFile]) -> TransferStatus:
                 nonlocal path
                 message = LoadSlices(
-                    table, transfer, folder, call.group.refs, stored, path, tuple(known)
+                    table, transfer, folder, call.group.refs, stored, path, tuple(known), chain
                 )
                 try:
                     status = await call.request(message, timeout=spec.timeout)
@@ -284,6 +359,12 @@ class Checkpointer:
                 raise
 
         await self._router.send_to_all(send, Deadline(spec.recovery_timeout))
+
+
+def _has_record(manifest: Manifest, version: Version) -> bool:
+    """Return True if an earlier try has committed ``version`` with this manifest."""
+    stamp = {"number": version.number, "time": version.time}
+    return manifest.version is not None and manifest.version.model_copy(update=stamp) == version
 
 
 def _path_of(directory: Directory) -> StoragePath | None:

@@ -7,6 +7,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -17,9 +18,11 @@ from paramserver.base import Floats
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.rows import add_rows, dense_part
+from paramserver.checkpoint.runs.chains import read_rows
 from paramserver.checkpoint.runs.saved import Checkpoint
-from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, decode
+from paramserver.checkpoint.slices.files import decode, row_file_tensors
 from paramserver.checkpoint.storage.directory import Content
+from paramserver.checkpoint.tensors import Tensors
 from paramserver.config import KEY_BYTES, RowBlock, TableSpec
 from paramserver.errors import BadCheckpoint, StorageFailed
 from paramserver.shard import WEIGHTS_TENSOR
@@ -61,20 +64,26 @@ class ModelExport:
 
     async def write(self, index: int, number: int, pieces: Sequence[Content]) -> None:
         """Collect file ``number`` of slice ``index``; see `SliceFiles.write`."""
-        await self._calls.run(lambda: self._add(index, number, b"".join(pieces)))
+        await self._calls.run(lambda: self._add(index, number, decode(b"".join(pieces))))
 
-    async def read_from(
-        self, files: SliceFiles, slices: Sequence[StoredSlice], *, rows: bool
-    ) -> None:
+    async def read_from(self, checkpoint: Checkpoint, *, rows: bool) -> None:
         """Collect the dense weights of a checkpoint, and its ``rows`` if that is True."""
-        for index, stored in enumerate(slices):
-            for number, file in enumerate(stored.files):
-                if not number or (rows and file.store < len(self._spec.rows)):
-                    await self.write(index, number, [await files.read(index, number, file)])
-        self.slices = slices
+        manifest, run = checkpoint.manifest, self._calls.run
+        for index, stored in enumerate(manifest.slices):
+            content = await run(checkpoint.read_slice_file, index, 0, size=stored.files[0].size)
+            await self.write(index, 0, [content])
+        # The merged blocks ascend through all slices, so they are collected as the files of one.
+        files = [SliceFile(0, "", 0, 0)]
+        largest = max((file.size for one in manifest.slices for file in one.files), default=0)
+        for store in range(len(self._spec.rows) if rows else 0):
+            read_next = partial(next, read_rows(checkpoint, store), None)
+            while block := await run(read_next, size=largest * (1 + len(manifest.chain))):
+                await run(self._add, 0, len(files), row_file_tensors(block))
+                files.append(SliceFile(0, "", store, len(block.keys)))
+        self.slices = [StoredSlice(0, 0, files)]
 
-    def _add(self, index: int, number: int, content: bytes) -> None:
-        tensors, (start, stop) = decode(content), self._spec.bounds[index : index + 2]
+    def _add(self, index: int, number: int, tensors: Tensors) -> None:
+        start, stop = self._spec.bounds[index : index + 2]
         found = {name: (array.dtype.name, array.shape) for name, array in tensors.items()}
         if not number:
             is_valid = found.get(WEIGHTS_TENSOR) == ("float32", (stop - start,))
@@ -164,9 +173,8 @@ async def export_model(
     """
     manifest, calls = checkpoint.manifest, StorageCalls(None, checkpoint.spec.recovery_timeout)
     with contextlib.closing(calls), ModelExport(manifest.spec, path.parent, calls) as export:
-        files = FolderFiles(calls, checkpoint.log, manifest.folder)
         try:
-            await export.read_from(files, manifest.slices, rows=True)
+            await export.read_from(checkpoint, rows=True)
         except BadCheckpoint as error:
             raise checkpoint.with_advice(error) from None
         export.save(path, lambda dense: save(checkpoint, dense, export.weights()))

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 from blake3 import blake3
 
-from paramserver.checkpoint.log import READ_BYTES, CheckpointLog, LogPosition, parse_position
-from paramserver.checkpoint.manifest import FileDigest, Manifest
+from paramserver.checkpoint.log import (
+    MIN_KEPT,
+    READ_BYTES,
+    CheckpointLog,
+    LogPosition,
+    parse_position,
+)
+from paramserver.checkpoint.manifest import FileDigest, Manifest, Version
+from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.runs.saved import (
     BEST_FILE,
     Checkpoint,
@@ -19,7 +27,7 @@ from paramserver.checkpoint.runs.saved import (
     newest_valid,
 )
 from paramserver.checkpoint.storage.directory import OnProgress
-from paramserver.errors import BadCheckpoint, Fenced, LockLost
+from paramserver.errors import BadCheckpoint, Fenced, LockLost, StorageFailed
 
 
 def digest_of(path: Path) -> FileDigest:
@@ -103,6 +111,11 @@ class RunLog:
             self.checkpoints.commit(position, manifest)
         self.newest = manifest
 
+    def collect(self, keep: Retention) -> bool:
+        """Collect garbage, and return True if the run has two chains that share no file."""
+        spare = self.checkpoints.collect(max(keep.checkpoints, MIN_KEPT), keep.versions, keep.days)
+        return spare is not None and spare.segment >= self._since
+
     def supersede_after(self, start: Checkpoint) -> None:
         """Mark the checkpoints that earlier drivers took after ``start``, if that is in this log.
 
@@ -114,10 +127,56 @@ class RunLog:
                 if position > first and position.segment != self.segment:
                     self.checkpoints.supersede(position)
 
+    def next_version(self, previous: Manifest | None) -> int:
+        """Return the next version's number, given the ``previous`` checkpoint from `take_over`."""
+        if previous is not None and previous.owner == self.owner and previous.version is not None:
+            return previous.version.number + 1
+        return self.checkpoints.last_version() + 1
+
+    def recommit(self, old: Checkpoint, version: Version | None = None) -> Checkpoint:
+        """Commit a copy of the version ``old`` as the newest, and supersede the checkpoints between.
+
+        The copy shares no file with ``old``, so it starts a chain, and ``old`` is its fallback.
+
+        Args:
+            old: A version in this log. The copy gets its `Checkpoint.run` as the scheduler's state.
+            version: The copy's record; by default that of ``old``. This method sets its number, its
+                time and its origin.
+
+        Raises:
+            BadCheckpoint: One of the files is missing or corrupt. Nothing was committed.
+            LockLost: A later driver has taken over.
+        """
+        assert old.version is not None
+        position, previous = self.take_over()
+        number, manifest = self.next_version(previous), old.with_own_state()
+        attempt, step = attempt_and_step(manifest.folder)
+        folder = folder_name(position, attempt, step, secrets.token_hex(8), number)
+        try:
+            sources = manifest.folders
+            for name, digest in manifest.files.items():
+                pieces = old.log.stream(sources[name], name, digest)
+                self.checkpoints.directory.write(f"{folder}/{name}", *pieces)
+        except (BadCheckpoint, StorageFailed):
+            with contextlib.suppress(StorageFailed):
+                self.checkpoints.abandon([folder])
+            raise
+        stamp = {"number": number, "time": time.time(), "restored_from": old.version.number}
+        record = (version or old.version).model_copy(update=stamp)
+        changes = {"folder": folder, "owner": self.owner, "version": record}
+        self.commit(position, copy := manifest.flattened().model_copy(update=changes))
+        positions = self.positions()
+        for undone in positions:
+            if old.position < undone < position:
+                self.checkpoints.supersede(undone)
+        return Checkpoint.of(self.checkpoints, copy, [at for at in positions if at <= old.position])
+
     def add_copy(
         self, manifest: Manifest, source: Path, on_progress: OnProgress = lambda _: None
     ) -> Manifest:
         """Commit a copy of another log's checkpoint, whose files are in the local folder ``source``.
+
+        The folders of its chain must be beside ``source``. The copy has all files in one folder.
 
         Returns:
             The manifest of the copy.
@@ -127,19 +186,27 @@ class RunLog:
             LockLost: A later driver has taken over.
         """
         position, previous = self.take_over()
+        sources, manifest = manifest.folders, manifest.flattened()
         same = previous and (previous.owner, previous.slices) == (self.owner, manifest.slices)
         if previous and same and (manifest.slices or previous.opaque == manifest.opaque):
             self.newest = previous
             return previous
-        folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner)
+        version, number = manifest.version, 0
+        if version is not None:
+            number = max(version.number, self.next_version(previous))
+            version = version.model_copy(update={"number": number})
+        folder = folder_name(position, *attempt_and_step(manifest.folder), self.owner, number)
         opaque = dict(manifest.opaque)
         for name, digest in manifest.files.items():
-            path = source / name
+            is_own = sources[name] == manifest.folder
+            path = (source if is_own else source.with_name(sources[name])) / name
             if not path.is_file() or self.write_file(folder, path, on_progress) != digest:
                 if name != BEST_FILE:
                     raise BadCheckpoint(f"{path} is damaged or missing")
                 del opaque[name]
-        copy = manifest.model_copy(update={"folder": folder, "owner": self.owner, "opaque": opaque})
+        copy = manifest.model_copy(
+            update={"folder": folder, "owner": self.owner, "opaque": opaque, "version": version}
+        )
         self.commit(position, copy)
         return copy
 

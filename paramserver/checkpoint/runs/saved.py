@@ -23,7 +23,7 @@ from typing import Any
 
 from paramserver.base import open_atomic, pluralize
 from paramserver.checkpoint.log import CheckpointLog, LogPosition, parse_position
-from paramserver.checkpoint.manifest import Manifest, SavedRun
+from paramserver.checkpoint.manifest import FileDigest, Manifest, SavedRun, Version, slice_file_name
 from paramserver.checkpoint.storage.directory import open_directory
 from paramserver.checkpoint.storage.identity import find_storage
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
@@ -42,7 +42,9 @@ MODEL_INFO_FILE = "model.json"
 STATE_FILE = "state.safetensors"
 """The opaque file of a script's checkpoint, with the state that its main worker has saved."""
 MAX_NAMED = 3
-_FOLDER = re.compile(r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})-[0-9a-f]+")
+_FOLDER = re.compile(
+    r"[0-9]+-[0-9]+-attempt([0-9]{1,10})-step([0-9]{1,18})(?:-version[0-9]+)?-[0-9a-f]+"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +89,18 @@ class Checkpoint:
         """The BSP step, or the number of server updates in SSP and ASP."""
         return step_of(self.run)
 
+    @property
+    def position(self) -> LogPosition:
+        """The checkpoint's position in its log."""
+        position, _ = parse_position(self.manifest.folder)
+        assert position is not None
+        return position
+
+    @property
+    def version(self) -> Version | None:
+        """The checkpoint's record, if it is a version."""
+        return self.manifest.version
+
     def with_own_state(self) -> Manifest:
         """Return the manifest with `run` as the scheduler's state, which a caller may have replaced."""
         run = SavedRun(spec=self.spec, progress=SavedProgress.from_dict(self.run, self.spec))
@@ -100,7 +114,14 @@ class Checkpoint:
         """
         if (digest := self.manifest.files.get(name)) is None:
             raise BadCheckpoint(f"checkpoint {self.directory} has no {name}")
-        return self.log.read_file(self.manifest.folder, name, digest)
+        return self.log.read_file(self.manifest.folders[name], name, digest)
+
+    def read_slice_file(self, index: int, number: int) -> bytes:
+        """Return the content of file ``number`` of slice ``index``; raises like `read`."""
+        file = self.manifest.slices[index].files[number]
+        folder = (self.manifest.folder, *self.manifest.chain)[file.age]
+        digest = FileDigest(file.size, file.hash)
+        return self.log.read_file(folder, slice_file_name(index, number), digest)
 
     def fetch(self, name: str, path: Path) -> None:
         """Copy one of the checkpoint's opaque files to ``path``, atomically; raises like `read`."""
@@ -109,24 +130,23 @@ class Checkpoint:
 
     def verify(self) -> None:
         """Read all files that a run needs to resume; raises like `read`."""
-        for name in sorted(self.manifest.files.keys() - {BEST_FILE}):
-            deque(self.log.stream(self.manifest.folder, name, self.manifest.files[name]), maxlen=0)
+        files, folders = self.manifest.files, self.manifest.folders
+        for name in sorted(files.keys() - {BEST_FILE}):
+            deque(self.log.stream(folders[name], name, files[name]), maxlen=0)
 
     def with_advice(self, damage: BadCheckpoint) -> BadCheckpoint:
         """Return the error for ``damage`` to this checkpoint, which names an older one to use."""
-        position, _ = parse_position(self.manifest.folder)
-        assert position is not None
-        return _unusable(self.log, {position: damage})
+        return _unusable(self.log, {self.position: damage})
 
     def previous(self, damage: BadCheckpoint) -> Checkpoint:
         """Give this checkpoint up because of ``damage``, and return the newest valid one before it.
 
+        The checkpoints that share the damaged file are given up as well.
+
         Raises:
             BadCheckpoint: There is none.
         """
-        position, _ = parse_position(self.manifest.folder)
-        assert position is not None
-        return _first_valid(self.log, self.older, {position: damage})
+        return _first_valid(self.log, self.older, {self.position: damage})
 
 
 def step_of(run: Mapping[str, Any]) -> int:
@@ -134,9 +154,15 @@ def step_of(run: Mapping[str, Any]) -> int:
     return int(run["step"] if run["consistency"] == "bsp" else run["steps"])
 
 
-def folder_name(position: LogPosition, attempt: int, step: int, writer: str) -> str:
-    """Return the name of a checkpoint's folder. The hexadecimal ``writer`` makes it unique."""
-    return f"{position}-attempt{attempt}-step{step}-{writer}"
+def folder_name(
+    position: LogPosition, attempt: int, step: int, writer: str, version: int = 0
+) -> str:
+    """Return the name of a checkpoint's folder. The hexadecimal ``writer`` makes it unique.
+
+    The name has the number of a ``version``, so that the number outlives damage to the manifest.
+    """
+    label = f"-version{version}" if version else ""
+    return f"{position}-attempt{attempt}-step{step}{label}-{writer}"
 
 
 def attempt_and_step(folder: str | None) -> tuple[int, int]:
@@ -169,10 +195,11 @@ def open_log(run: Path) -> CheckpointLog:
 
 def has_checkpoints(run: Path) -> bool:
     """Return True if the run with this directory or URL has any checkpoint, even a damaged one."""
-    return _has_log(run) and bool(open_log(run).listing().checkpoints)
+    return has_log(run) and bool(open_log(run).listing().checkpoints)
 
 
-def _has_log(run: Path) -> bool:
+def has_log(run: Path) -> bool:
+    """Return False if ``run`` is a local path without a folder of checkpoints."""
     return isinstance(run, ObjectUrl) or (run / CHECKPOINTS_DIR).is_dir()
 
 
@@ -189,7 +216,7 @@ def refuse_remains(run: Path, *, foreign: bool = False) -> None:
         BadCheckpoint: It has such files. The message names them.
         StorageFailed: Its checkpoints cannot be listed, such as behind a link to a missing mount.
     """
-    if not _has_log(run):
+    if not has_log(run):
         if os.path.lexists(path := run / CHECKPOINTS_DIR):
             raise StorageFailed(f"{path} is not a folder: is the target of its link mounted?")
         return
@@ -275,6 +302,7 @@ def _first_valid(
             manifest = checkpoints.read(position)
             if parse_position(manifest.folder)[0] != position:
                 raise checkpoints.damaged(f"log/{position}.json", "it is another checkpoint's")
+            _raise_if_shared(manifest, damage)
             for name in sorted(manifest.opaque.keys() - {BEST_FILE}):
                 deque(checkpoints.stream(manifest.folder, name, manifest.opaque[name]), maxlen=0)
         except BadCheckpoint as error:
@@ -289,6 +317,18 @@ def _first_valid(
     raise _unusable(checkpoints, damage)
 
 
+def _raise_if_shared(manifest: Manifest, damage: Mapping[LogPosition, BadCheckpoint]) -> None:
+    """Raise the error in ``damage`` that is about one of a checkpoint's files, if there is one."""
+    keys = manifest.sizes
+    for error in damage.values():
+        if error.detail.get("file") in keys:
+            raise error.copy()
+
+
+def _describe(damage: Mapping[LogPosition, BadCheckpoint]) -> str:
+    return "; ".join(dict.fromkeys(map(str, damage.values())))
+
+
 def _unusable(
     checkpoints: CheckpointLog, damage: Mapping[LogPosition, BadCheckpoint]
 ) -> BadCheckpoint:
@@ -297,9 +337,9 @@ def _unusable(
     for position in reversed(listing.lineage):
         if position < min(damage) and position not in listing.damaged:
             with contextlib.suppress(BadCheckpoint):
-                folder = checkpoints.read(position).folder
-                advice = f"or pass the older checkpoint {checkpoints.location}/{folder}"
-    return BadCheckpoint(f"{'; '.join(map(str, damage.values()))}: put back a copy, {advice}")
+                _raise_if_shared(manifest := checkpoints.read(position), damage)
+                advice = f"or pass the older checkpoint {checkpoints.location}/{manifest.folder}"
+    return BadCheckpoint(f"{_describe(damage)}: put back a copy, {advice}")
 
 
 def _announce_fallback(
@@ -315,7 +355,7 @@ def _announce_fallback(
     log.warning(
         "%s: falling back to the checkpoint of step %d, which repeats %s",
         *(
-            "; ".join(map(str, damage.values())),
+            _describe(damage),
             checkpoint.step,
             repeated or "the steps since then",
         ),

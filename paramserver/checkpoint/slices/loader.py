@@ -146,7 +146,7 @@ class SliceLoader:
         transfer = table.name, message.checkpoint
         files: SliceFiles = RelayedFiles(self.relay, transfer)
         if (checkpoints := self.calls.run_log(message.path)) is not None:
-            files = FolderFiles(self.calls, checkpoints, message.folder)
+            files = FolderFiles(self.calls, checkpoints, message.folder, message.chain)
 
         async def load(slice_: Slice, stored: StoredSlice) -> None:
             try:

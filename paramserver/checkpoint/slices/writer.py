@@ -26,7 +26,7 @@ from paramserver.checkpoint.messages import (
 from paramserver.checkpoint.slices.files import FolderFiles, SliceFiles, write_slice
 from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay, RelayedFiles
 from paramserver.cluster import MapView
-from paramserver.errors import NotReady, ParamserverError, WrongAttempt
+from paramserver.errors import BadMessage, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import LongPoll, Request, Response, collect_handlers, handles
 from paramserver.shard import (
     Applier,
@@ -257,6 +257,9 @@ class SliceWriter:
         message = request.message
         session = self._session(message.table, message.checkpoint)
         if session.writing is None:
+            inherited = message.increment.inherited if message.increment else None
+            if inherited is not None and len(inherited) != session.work.table.spec.slices:
+                raise BadMessage(f"the increment does not match the slices of {message.table!r}")
             session.work.choose(message.updates)
             session.writing = asyncio.create_task(self._write_slices(session, message))
             self._tasks[session.writing] = None
@@ -324,8 +327,15 @@ class SliceWriter:
             for slice_ in slices:
                 snapshot = work.take(slice_)
                 try:
+                    if snapshot.rows is not None and session.log is None and not export:
+                        snapshot.rows.track_changes(message.folder)
                     written[slice_.index] = await write_slice(
-                        self.calls, files, slice_.index, snapshot, weights_only=export
+                        self.calls,
+                        files,
+                        slice_.index,
+                        snapshot,
+                        message.increment,
+                        weights_only=export,
                     )
                 finally:
                     snapshot.release()

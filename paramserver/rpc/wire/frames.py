@@ -22,7 +22,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 28
+PROTOCOL = 29
 MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<6sBBIIIQQ")
 _HEADER = struct.Struct("<6sBBIIIQQI")

@@ -11,6 +11,7 @@ sparse table, or its admission counters. A *partition* holds all stores of one s
     update            reads and updates the rows of several slices at once
     optimizers        the arithmetic of the sparse optimizers
     requests          validates the rows in pulls and pushes, and answers pulls
+    changes           the keys that have changed since a checkpoint
     scan              reads pinned rows in key order
     local             all rows in one process, for a script without a cluster
 """

@@ -24,6 +24,7 @@ import numpy as np
 from paramserver.base import Floats
 from paramserver.config import Keys, RowBlock, RowsSpec, TableSpec, merge_blocks
 from paramserver.errors import ShardFull
+from paramserver.shard.rows.changes import ChangedKeys
 from paramserver.shard.rows.index import Slots
 from paramserver.shard.rows.store import Mask, RowStore, is_absent
 
@@ -192,6 +193,8 @@ class RowPartition:
             joining replica.
         unwritten: The chunks of deferred updates, oldest first. Until they are written, `stores`, the
             sizes and the undo logs are incomplete.
+        changed_since: The checkpoint since which changes are tracked; see `RowSnapshot.track_changes`.
+        changed: The keys that have changed since then, for each store; empty if none are tracked.
     """
 
     def __init__(self, spec: TableSpec, memory: RowMemory) -> None:
@@ -202,6 +205,8 @@ class RowPartition:
         self.snapshots: list[RowSnapshot] = []
         self.tentative = False
         self.unwritten: deque[_Chunk] = deque()
+        self.changed_since: str | None = None
+        self.changed: list[ChangedKeys] = []
         self._log_bytes = 0
         self._merged: list[_MergedLog] = []  # of the updates just before `log`, oldest first
         self._sent = 0  # how many of them `redo_logs` has returned
@@ -345,6 +350,15 @@ class RowPartition:
         size = sum([block.nbytes for block in before]) * (1 if after is None else 2)
         self.log.append(LoggedUpdate(before, after, size))
         self._log_bytes += size
+        if self.changed:
+            self._track(before)
+
+    def _track(self, blocks: Sequence[RowBlock]) -> None:
+        """Record an update's keys. Give up once they outnumber the rows, which bounds their memory."""
+        for changed, block in zip(self.changed, blocks, strict=True):
+            changed.add(block.keys)
+        if sum([changed.settled for changed in self.changed]) > sum(map(len, self.stores)):
+            self.changed_since, self.changed = None, []
 
     def _sweep(self, index: int, expire_after: int, written: int) -> None:
         """Free some rows that have expired in every version that can still be read."""
@@ -416,6 +430,7 @@ class RowSnapshot:
 
     Attributes:
         expired_at: The snapshot leaves out the rows that had expired by this update count.
+        changed_since: The checkpoint to which `changed_keys` refers; None if they are unknown.
     """
 
     def __init__(self, partition: RowPartition, undone: int) -> None:
@@ -424,6 +439,37 @@ class RowSnapshot:
         self.expired_at = self.n - undone
         self._undone = [partition.log[-age].before for age in range(1, undone + 1)]  # newest first
         self._undo: list[list[RowBlock]] = [[] for _ in partition.stores]  # oldest first
+        self.changed_since = partition.changed_since
+        self._changed = [changed.arrays() for changed in partition.changed]
+
+    def track_changes(self, checkpoint: str) -> None:
+        """Make the partition track the keys that change after this snapshot, which is ``checkpoint``.
+
+        The invariant is that an increment is written only on top of the very checkpoint that its keys
+        were tracked from. Each try of a checkpoint has another name, and the keys are neither
+        replicated nor stored. After a failed try, a failover or a restore, the names therefore differ,
+        and the slice is written in full.
+        """
+        partition = self.partition
+        tracked = [ChangedKeys() for _ in partition.stores]
+        for store, changed in enumerate(tracked):
+            for block in self._changes(store):
+                changed.add(block.keys)
+        for chunk in partition.unwritten:
+            if chunk.n > self.n:
+                tracked[chunk.store].add(chunk.after.keys)
+        partition.changed_since, partition.changed = checkpoint, tracked
+
+    def changed_keys(self, store: int) -> Keys:
+        """Return the keys that were written or deleted since `changed_since`, unsorted and repeated."""
+        return np.concatenate([np.empty(0, np.uint64), *self._changed[store]])
+
+    def read_changed(self, store: int, keys: Keys) -> RowBlock:
+        """Like `read`, but a key that has no row gets a record of NaN, which deletes it."""
+        records = np.full((len(keys), self.partition.widths[store]), np.nan, np.float32)
+        present = self.read(store, keys)
+        records[keys.searchsorted(present.keys)] = present.values
+        return RowBlock(keys, records)
 
     def record(self, before: Iterable[tuple[int, RowBlock]]) -> None:
         """Save (store, block) pairs from the undo log of an update that came after this snapshot.

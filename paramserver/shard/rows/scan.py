@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 
-import numpy as np
-
 from paramserver.config import KEY_BYTES, Keys, RowBlock
+from paramserver.shard.rows.changes import sort_distinct
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 
 CHUNK_BYTES = 2 << 20
@@ -15,19 +14,25 @@ CHUNK_BYTES = 2 << 20
 MAX_INLINE_SORT = 1 << 16
 
 
-async def read_pinned(snapshot: RowSnapshot, store: int) -> AsyncGenerator[RowBlock]:
+async def read_pinned(
+    snapshot: RowSnapshot, store: int, *, changed: bool = False
+) -> AsyncGenerator[RowBlock]:
     """Yield all pinned records of a store in ascending order of keys, as non-empty blocks.
 
     Every replica yields the same records for the same version. The generator holds the sorted keys in
     memory, which takes 8 bytes per row.
+
+    With ``changed``, it yields only an increment; see `RowSnapshot.read_changed`.
     """
     await _flush_gradually(snapshot.partition)
-    keys, rows = await sorted_keys(snapshot, store), chunk_rows(snapshot.partition.widths[store])
+    keys = await sorted_keys(snapshot, store, changed=changed)
+    read = snapshot.read_changed if changed else snapshot.read
+    rows = chunk_rows(snapshot.partition.widths[store])
     for start in range(0, len(keys), rows):
         if start:
             await asyncio.sleep(0)
         await _flush_gradually(snapshot.partition)
-        block = snapshot.read(store, keys[start : start + rows])
+        block = read(store, keys[start : start + rows])
         if len(block.keys):
             yield block
 
@@ -43,20 +48,17 @@ def chunk_rows(width: int) -> int:
     return max(CHUNK_BYTES // (KEY_BYTES + 4 * width), 1)
 
 
-def sorted_keys(snapshot: RowSnapshot, store: int) -> asyncio.Future[Keys]:
-    """Return a future of the sorted, distinct keys of a store's pinned records.
+def sorted_keys(
+    snapshot: RowSnapshot, store: int, *, changed: bool = False
+) -> asyncio.Future[Keys]:
+    """Return a future of the sorted, distinct keys of a store's pinned, or ``changed``, records.
 
     The result may also contain keys that have no row in the snapshot.
     """
-    loop, keys = asyncio.get_running_loop(), snapshot.keys(store)
+    loop = asyncio.get_running_loop()
+    keys = snapshot.changed_keys(store) if changed else snapshot.keys(store)
     if len(keys) > MAX_INLINE_SORT:
-        return loop.run_in_executor(None, _sorted_distinct, keys)
+        return loop.run_in_executor(None, sort_distinct, keys)
     done: asyncio.Future[Keys] = loop.create_future()
-    done.set_result(_sorted_distinct(keys))
+    done.set_result(sort_distinct(keys))
     return done
-
-
-def _sorted_distinct(keys: Keys) -> Keys:
-    keys.sort()
-    repeats = np.flatnonzero(keys[1:] == keys[:-1])
-    return np.delete(keys, repeats) if len(repeats) else keys

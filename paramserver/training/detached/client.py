@@ -232,11 +232,12 @@ class StoredRuns:
 
     async def _download_checkpoint(self, run: str, directory: Path) -> None:
         manifest = decode_manifest((directory / MANIFEST_FILE).read_bytes())
+        folders = manifest.folders
         for name, (size, _) in manifest.files.items():
             with open_atomic(directory / f"{CHECKPOINT_PREFIX}{name}") as file:
                 for offset in range(0, size, PART_BYTES):
                     piece = memoryview(bytearray(min(PART_BYTES, size - offset)))
-                    message = ReadCheckpointFile(run, manifest.folder, name, offset, len(piece))
+                    message = ReadCheckpointFile(run, folders[name], name, offset, len(piece))
                     await self._request(message, into=[piece])
                     file.write(piece)
 

@@ -72,7 +72,7 @@ def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
     names = [path.name]
     try:
         names += (manifest := decode_manifest(path.read_bytes())).files
-        return run_log.add_copy(manifest, path.parent)
+        return run_log.add_copy(manifest.flattened(), path.parent)
     finally:
         for name in names:  # a user's directory may have a folder of this name, with other files
             (path.parent / name).unlink(missing_ok=True)

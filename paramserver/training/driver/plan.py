@@ -12,7 +12,14 @@ from pathlib import Path
 from typing import Generic, TypeVar
 
 from paramserver.base import Floats
-from paramserver.checkpoint import Checkpoint, MappedRows, RunLog, has_checkpoints, run_location
+from paramserver.checkpoint import (
+    Checkpoint,
+    MappedRows,
+    Retention,
+    RunLog,
+    has_checkpoints,
+    run_location,
+)
 from paramserver.config import RunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.task import Task
@@ -89,6 +96,8 @@ class Plan(Generic[T]):
         restores_best: True if the run's result depends on the file of its best model.
         model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
         export_state: For a script, a blocking function that reads a state file and writes a model file.
+        keep_versions: Number of newest versions to retain.
+        keep_days: Number of earlier days whose last version is retained.
     """
 
     task: T
@@ -108,6 +117,13 @@ class Plan(Generic[T]):
     restores_best: bool = False
     model_info: Callable[[], bytes] | None = None
     export_state: Callable[[Path, Path], None] | None = None
+    keep_versions: int = 30
+    keep_days: int = 7
+
+    @property
+    def retention(self) -> Retention:
+        """The checkpoints and versions to retain."""
+        return Retention(self.keep_checkpoints, self.keep_versions, self.keep_days)
 
     def spec(
         self,

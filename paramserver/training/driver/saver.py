@@ -196,7 +196,7 @@ class RunSaver:
                 self._pins_best = False
                 return await self._blocking(self._write_opaque_files, stack, best)
 
-            keep = self._plan.keep_checkpoints
+            keep = self._plan.retention
             return await self._checkpointer.save(
                 run_log, opaque_files, before_commit, keep=keep, training=not final
             )

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 import threading
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import Any
 
+import safetensors.numpy
+
+from paramserver.base.arrays import Floats
 from paramserver.checkpoint.storage.directory import Content, Directory
 from paramserver.errors import StorageFailed
 from tests.harness.simulation.loop import Process, SimulatedLoop, WouldBlock
@@ -30,7 +35,9 @@ class Saved:
         manifest: The key of its manifest.
         folder: The name of its folder.
         version: The steps of its run, or the updates of its table.
-        files: The content that its writers gave each of its files, by key.
+        files: The content that its writers gave each of its files, by key, inherited ones too.
+        rows: The key and the row store of each of its files of rows, in the order of their loading.
+        number: Its number, if it is a version.
         acknowledged: True once its writer has been told that it is committed.
         deleted: True once the product has deleted one of its files.
         noticeable_since: The number of the disk operation from which on a collector can know that it
@@ -41,9 +48,33 @@ class Saved:
     folder: str
     version: int
     files: dict[str, bytes]
+    rows: list[tuple[str, int]]
+    number: int | None
     acknowledged: bool = False
     deleted: bool = False
     noticeable_since: float = float("inf")
+
+    @property
+    def is_increment(self) -> bool:
+        """True if it needs a file that an earlier checkpoint has written."""
+        return any(f"/{self.folder}/" not in key for key, _ in self.rows)
+
+    def is_apart_from(self, other: Saved) -> bool:
+        """Return True if the two checkpoints share no file."""
+        return not self.files.keys() & other.files.keys()
+
+    def replay(self, store: int) -> tuple[dict[int, Floats], int]:
+        """Return a row store's records by key, and the number of those that a later file deleted."""
+        records: dict[int, Floats] = {}
+        deletions = 0
+        for name in (name for name, own in self.rows if own == store):
+            tensors = safetensors.numpy.load(self.files[name])
+            for key, record in zip(tensors["keys"].tolist(), tensors["records"], strict=True):
+                if math.isnan(record[0]):
+                    deletions += records.pop(key, None) is not None
+                else:
+                    records[key] = record
+        return records, deletions
 
 
 @dataclass(eq=False, repr=False)
@@ -65,6 +96,7 @@ class Oracle:
     saved: list[Saved] = field(default_factory=list, init=False)
     _written: dict[str, bytes] = field(default_factory=dict, init=False)
     _harmed: set[str] = field(default_factory=set, init=False)
+    _resized_at: dict[str, int] = field(default_factory=dict, init=False)
 
     def is_intact(self, one: Saved) -> bool:
         """Return True if every file of a checkpoint has the bytes that were written."""
@@ -100,11 +132,28 @@ class Oracle:
             files = {name: data for name, data in self._written.items() if name.startswith(folder)}
             run, slices = document["run"], document["slices"]
             version = run["progress"]["steps"] if run else slices[0][0]
-            self.saved.append(Saved(key, document["folder"], version, files | {key: content}))
+            folders = document["folder"], *document["chain"]
+            rows = [
+                (f"{match[1]}/{folders[file[5]]}/{index:04}-{number:04}.safetensors", file[2])
+                for index, stored in enumerate(slices)
+                for number, file in enumerate(stored[2][1:], 1)
+            ]
+            files |= {name: self._written[name] for name, _ in rows} | {key: content}
+            number = document["version"] and document["version"]["number"]
+            self._add(Saved(key, document["folder"], version, files, rows, number))
+
+    def _add(self, new: Saved) -> None:
+        for key in new.files.keys() & self._resized_at.keys() - {new.manifest}:
+            new.noticeable_since = min(new.noticeable_since, self._resized_at[key])
+        if new.is_increment and not any(map(new.is_apart_from, self.saved)):
+            self.report(f"{new.folder} extends the only chain")
+        self.saved.append(new)
 
     def on_acknowledged(self, folder: str) -> Saved:
         """Record that a commit has succeeded, and return its checkpoint."""
         one = next(one for one in self.saved if one.folder == folder)
+        if one.number and any(one.number <= (other.number or 0) for other in self.acknowledged):
+            self.report(f"the number of {folder} has been used before")
         one.acknowledged = True
         for key, content in one.files.items():
             if self.files.get(key) != content and key not in self._harmed:
@@ -114,6 +163,8 @@ class Oracle:
     def on_damage(self, key: str, kind: str, now: int) -> None:
         """Record that a fault has changed a file before the disk operation number ``now``."""
         self._harmed.add(key)
+        if kind != "flipped":
+            self._resized_at.setdefault(key, now)
         for one in self.saved:
             if key == one.manifest.removesuffix("json") + "damaged":
                 one.noticeable_since = float("inf")  # the log has lost what a restore had found out
@@ -145,6 +196,17 @@ class Oracle:
                 ]
                 if one.acknowledged and self.is_intact(one) and len(newer) < KEPT:
                     self.report(f"the intact {one.folder} was deleted, with only {newer} after it")
+                if one.acknowledged and self.is_intact(one):
+                    self._check_chains(one, key, began)
+
+    def _check_chains(self, deleted: Saved, key: str, began: int) -> None:
+        """Check that deleting ``key`` neither damages a checkpoint, nor leaves only one chain."""
+        if key != deleted.manifest:
+            self.report(f"{key} was deleted, but {deleted.folder} needs it")
+        left = [one for one in self.saved if not one.deleted and one.noticeable_since >= began]
+        has_two = any(first.is_apart_from(second) for first, second in combinations(left, 2))
+        if not has_two and any(map(deleted.is_apart_from, left)):
+            self.report(f"the intact {deleted.folder} was deleted, which leaves only one chain")
 
     def may_damage(self, key: str) -> bool:
         """Return False if the loss of ``key`` would erase the last trace of a checkpoint in its log.

@@ -7,12 +7,16 @@ the disk, so it can hit any step of writing, collecting and restoring.
 A restore must yield the last acknowledged checkpoint or a later one. An older one is allowed only if
 all later ones are damaged, and only if the run announces that or the table's operator asks for it. A
 refusal needs damage as its reason. `tests.harness.simulation.disk.Oracle` checks the deletions.
+
+Most runs have sparse tables, whose checkpoints form chains of increments. In BSP, the rows of every
+acknowledged checkpoint must be those of its step, whether or not it is ever restored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import re
 from abc import ABC, abstractmethod
@@ -29,8 +33,10 @@ import numpy as np
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.checkpoint.log import CheckpointLog, LogPosition
-from paramserver.checkpoint.manifest import Manifest
-from paramserver.checkpoint.runs.saved import MODEL_FILE
+from paramserver.checkpoint.manifest import Manifest, Version
+from paramserver.checkpoint.retention import Retention
+from paramserver.checkpoint.runs.checkpointer import Checkpointer
+from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
 from paramserver.checkpoint.storage.directory import MARKER, View, marker
 from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.table import TableClient
@@ -52,9 +58,10 @@ from paramserver.scheduler.messages import ResumeRun
 from paramserver.training.detached.stored import StoredRun, part_of
 from paramserver.training.driver.driver import Driver
 from paramserver.training.result import Result
+from tests.harness.simulation.arithmetic import row_history
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.detached import SHARDS, DetachedCluster
-from tests.harness.simulation.disk import DAMAGE, FaultyDisk
+from tests.harness.simulation.disk import DAMAGE, FaultyDisk, Saved
 from tests.harness.simulation.durability import (
     DurableCluster,
     DurableScenario,
@@ -63,7 +70,7 @@ from tests.harness.simulation.durability import (
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
-from tests.harness.simulation.rows import draw_rows
+from tests.harness.simulation.rows import KEYS, draw_rows
 from tests.harness.simulation.scenario import draw_hosts
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
@@ -81,6 +88,8 @@ IDLE_LIMIT = 3.0
 LIMITS = (
     ("paramserver.checkpoint.runs.snapshots.MIN_STEPS_AHEAD", 1),
     ("paramserver.checkpoint.slices.files.FILE_BYTES", 2000),
+    ("paramserver.checkpoint.runs.chains.MAX_INCREMENTS", 3),
+    ("paramserver.shard.rows.changes.MAX_RECENT_UPDATES", 2),
 )
 """Limits under which a short run has many checkpoints, and its rows take several files."""
 
@@ -98,7 +107,10 @@ class DiskFault(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DiskScenario:
-    """One of `SUBJECTS`, its number of shards, its run unless it is a table, and a series of faults."""
+    """One of `SUBJECTS`, its number of shards, its run unless it is a table, and a series of faults.
+
+    With ``versions``, each checkpoint of the run is committed as a version.
+    """
 
     subject: str
     shards: int
@@ -106,6 +118,7 @@ class DiskScenario:
     faults: tuple[DiskFault, ...]
     limits: tuple[tuple[str, int], ...] = LIMITS
     hosts: str = ""
+    versions: bool = False
 
     @classmethod
     def generate(cls, seed: int, *, rows: bool = False) -> DiskScenario:
@@ -119,7 +132,7 @@ class DiskScenario:
         )
         spec = RunSpec(
             name="run",
-            table=draw_rows(rng, table) if rng.random() < 0.1 or rows else table,
+            table=draw_rows(rng, table) if rng.random() < 0.7 or rows else table,
             batch_size=8,
             examples=64,
             epochs=2,
@@ -139,12 +152,19 @@ class DiskScenario:
             faults.append(DiskFault(rng.choice(KILLS), rng.randint(1, rng.choice((3, 10, 60)))))
             faults += [draw(25)] * (rng.random() < 0.5)  # these hit the restore
         shards, hosts = rng.choice((1, 1, 2)), draw_hosts(rng, SHARDS) * (subject != "table")
-        return cls(subject, shards, spec, tuple(faults), hosts=hosts)
+        return cls(
+            subject,
+            shards,
+            spec,
+            tuple(faults),
+            hosts=hosts,
+            versions=subject != "table" and rng.random() < 0.4,
+        )
 
     def __str__(self) -> str:
         table = self.spec.table
         details = f" ({table.consistency}{', rows' * bool(table.rows)})" * (self.subject != "table")
-        details += f", hosts {self.hosts}" * bool(self.hosts)
+        details += f", hosts {self.hosts}" * bool(self.hosts) + ", versions" * self.versions
         return f"{self.subject}{details}, {self.shards} shards: {'; '.join(map(str, self.faults))}"
 
 
@@ -171,6 +191,8 @@ class _Subject(logging.Handler, ABC):
         self.faults_are_over = False
         self._restarting = asyncio.Lock()
         self._wanted = self.loop.random.choice((1, 2, 2, 3))
+        if scenario.subject != "table" and scenario.spec.table.rows:
+            self._wanted += self.loop.random.choice((0, 2, 2))  # the third is the first increment
 
     @abstractmethod
     def build(self, trace: Trace) -> None:
@@ -260,11 +282,12 @@ class _Subject(logging.Handler, ABC):
         """Return the files among which the next damage chooses."""
         matches = (re.search(r"/([0-9]{6}-[0-9]{10})", key) for key in self.disk.files)
         # The newest checkpoint matters most.
-        newest = self.oracle.saved[-1].folder if self.loop.random.random() < 0.7 else None
+        newest = self.oracle.saved[-1] if self.loop.random.random() < 0.7 else None
         return [
             match.string
             for match in filter(None, matches)
-            if self.oracle.may_damage(match.string) and (not newest or newest.startswith(match[1]))
+            if self.oracle.may_damage(match.string)
+            and (not newest or newest.folder.startswith(match[1]) or match.string in newest.files)
         ]
 
     async def _end_outage(self, seconds: float) -> None:
@@ -441,16 +464,45 @@ class _Run(_Subject):
     def on_acknowledged(self, folder: str) -> None:
         super().on_acknowledged(folder)
         self.messages.clear()
+        saved = next(one for one in self.oracle.saved if one.folder == folder)
+        self.events["increments"] += saved.is_increment
+        if self.scenario.spec.table.consistency == "bsp":
+            self._check_rows(saved)
+
+    def _check_rows(self, saved: Saved) -> None:
+        """Check that a checkpoint's files add up to the rows and admission counts of its step."""
+        spec, step = self.scenario.spec, saved.version
+        counters = itertools.count(len(spec.table.rows))
+        for store, (name, table) in enumerate(spec.table.sparse_tables):
+            expected = row_history(spec, name)[step]
+            records, _ = saved.replay(store)
+            found = {
+                key: record[: table.dim].tolist()
+                for key, record in records.items()
+                if table.expire_after is None
+                or step - int(record.view(np.uint32)[-1]) % 2**28 < table.expire_after
+            }
+            counts, deletions = saved.replay(next(counters)) if table.admit_after > 1 else ({}, 0)
+            self.events["deletions"] += bool(deletions)
+            self.events["expiries"] += len(found) < len(records)
+            keys, weights = KEYS[expected.stored], expected.weights[expected.stored]
+            if found != dict(zip(keys.tolist(), weights.tolist(), strict=True)):
+                self.loop.violations.append(f"{saved.folder} has wrong rows in {name}")
+            if [counts.get(key, [0])[0] for key in KEYS.tolist()] != expected.sightings.tolist():
+                self.loop.violations.append(f"{saved.folder} has wrong admission counts in {name}")
 
     def _check_restore(self, request: object) -> None:
         """Check the state that a driver hands to the scheduler; the workers check the weights."""
         if not isinstance(request, ResumeRun) or self.loop.running() in self.disk.dead:
             return
         step, saved, last = request.state["steps"], self.oracle.saved, self.oracle.acknowledged[-1]
+        restored = next((one for one in reversed(saved) if one.version == step), last)
+        self.events["restored increments"] += restored.is_increment
         if step in [one.version for one in saved[saved.index(last) :]]:
             self.events["restores"] += 1
             return
         self.events["fallbacks"] += 1
+        self.events["fallbacks across chains"] += last.is_increment and restored.is_apart_from(last)
         intact, warnings = self.oracle.newest_intact, "\n".join(self.messages)
         allowed = saved[saved.index(intact) :] if intact is not None else saved
         repeats = sum(map(int, re.findall("which repeats ([0-9]+) step", warnings)))
@@ -465,7 +517,11 @@ class _Run(_Subject):
     @contextlib.contextmanager
     def observed(self) -> Iterator[None]:
         """Also check where each attempt starts."""
-        run = Driver.run
+        run, save = Driver.run, Checkpointer.save
+
+        async def save_version(*arguments: Any, **options: Any) -> Checkpoint:
+            options |= {"version": Version(), "keep": Retention(2, versions=3)}
+            return await save(*arguments, **options)
 
         async def observe(driver: Driver, result: Result) -> Result:
             if driver.plan.resume is None and self.oracle.acknowledged:
@@ -473,7 +529,13 @@ class _Run(_Subject):
             return await run(driver, result)
 
         self.cluster.fabric.request_hooks.append(self._check_restore)
-        with super().observed(), mock.patch.object(Driver, "run", observe):
+        with (
+            super().observed(),
+            mock.patch.object(Driver, "run", observe),
+            mock.patch.object(
+                Checkpointer, "save", save_version if self.scenario.versions else save
+            ),
+        ):
             yield
 
     def kill(self, kind: str) -> None:

@@ -135,10 +135,11 @@ def counting_gradient(numbers: Numbers) -> Floats:
 
 
 class Version(NamedTuple):
-    """A sparse table before a step: which rows are stored, and what training reads for each."""
+    """A sparse table before a step: its stored rows, what training reads, and the admission counts."""
 
     stored: npt.NDArray[np.bool_]
     weights: Floats
+    sightings: Numbers
 
     def read(self, numbers: Numbers, *, training: bool) -> Floats:
         """Return what a pull must."""
@@ -161,7 +162,7 @@ def history(
     versions: list[Version] = []
     for step in range(epochs * examples // batch + 1):
         weights = np.where(stored[:, np.newaxis], records[:, : spec.dim], unstored)
-        versions.append(Version(stored.copy(), weights))
+        versions.append(Version(stored.copy(), weights, sightings.copy()))
         start = step * batch % examples
         numbers, users = uses(table, start, start + batch)
         gradient = np.zeros_like(weights)

@@ -182,7 +182,7 @@ async def test_a_checkpoint_taken_while_training_resumes_on_other_shards(
     async with row_cluster(3, 2, periodic.on_step, replicas=2) as cluster:
 
         async def write_late(*arguments: Any, weights_only: bool) -> Any:
-            if (updates := arguments[-1].updates) > 3 and not weights_only:
+            if (updates := arguments[3].updates) > 3 and not weights_only:
                 await until(lambda: all(s.n >= min(updates + 8, STEPS) for s in cluster.slices()))
             return await files.write_slice(*arguments, weights_only=weights_only)
 

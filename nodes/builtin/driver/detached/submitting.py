@@ -138,10 +138,10 @@ async def _submit(
         checkpoint = plan.resume.checkpoint
         await _check_replaceable(runs, plan.run, checkpoint.manifest.folder)
         files[MANIFEST_FILE] = partial(encode_manifest, checkpoint.with_own_state())
-        for name in checkpoint.manifest.files:
+        for name, folder in checkpoint.manifest.folders.items():
             # A local file is streamed, and the cluster's driver verifies it.
             path, is_local = (
-                checkpoint.directory / name,
+                checkpoint.directory.parent / folder / name,
                 not isinstance(checkpoint.directory, ObjectUrl),
             )
             files[CHECKPOINT_PREFIX + name] = (

@@ -1,0 +1,124 @@
+"""Builds and reads chains of incremental checkpoints. The functions that read files block.
+
+A *chain* starts with a full copy of a table's rows. Each later checkpoint of the chain writes only an
+*increment*, with the new records of the rows that have changed since the checkpoint before, and
+*inherits* that checkpoint's files of rows. Its manifest lists the inherited files too, so it depends on
+no other manifest. Dense weights are always written in full.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from paramserver.base import Floats
+from paramserver.checkpoint.manifest import Manifest
+from paramserver.checkpoint.messages import StoredSlice
+from paramserver.checkpoint.runs.saved import Checkpoint
+from paramserver.checkpoint.slices.files import decode, decode_rows
+from paramserver.config import RowBlock, merge_blocks
+from paramserver.errors import BadCheckpoint
+from paramserver.shard import WEIGHTS_TENSOR, is_absent, store_widths
+
+MAX_INCREMENTS = 50
+"""The most checkpoints that follow a full copy. It bounds what one damaged file can take with it."""
+MAX_INCREMENT_FILES = 2000
+"""The number of its increments' files at which a chain ends, because each manifest lists them all."""
+
+
+def can_extend(manifest: Manifest) -> bool:
+    """Return True if a checkpoint's chain is short enough for another increment.
+
+    A chain also ends once its increments have as many bytes as its full copy, which bounds both its
+    storage and the time of a restore.
+    """
+    files = [file for stored in manifest.slices for file in stored.files[1:]]
+    increments = [file.size for file in files if file.layer]
+    is_short = len(manifest.chain) < MAX_INCREMENTS and len(increments) < MAX_INCREMENT_FILES
+    return is_short and sum(increments) < sum(file.size for file in files if not file.layer)
+
+
+def extend(
+    parent: Manifest, written: Sequence[StoredSlice]
+) -> tuple[list[StoredSlice], tuple[str, ...]]:
+    """Return the slices and the `Manifest.chain` of a checkpoint that continues ``parent``'s chain.
+
+    Of the slices that the shards have ``written``, those without an increment are full copies.
+    """
+    slices = []
+    for old, new in zip(parent.slices, written, strict=True):
+        inherited = old.files[1:] if new.has_increment else []
+        aged = [file._replace(age=file.age + 1) for file in inherited]
+        slices.append(new._replace(files=[new.files[0], *aged, *new.files[1:]]))
+    length = max(file.age for stored in slices for file in stored.files)
+    return slices, (parent.folder, *parent.chain)[:length]
+
+
+def read_weights(checkpoint: Checkpoint) -> Floats:
+    """Return a checkpoint's dense weights, float32 [size]; raise `BadCheckpoint` if damaged."""
+    spec = checkpoint.manifest.spec
+    weights = np.empty(spec.size, np.float32)
+    for index, part in enumerate(np.split(weights, spec.bounds[1:-1])):
+        stored = decode(checkpoint.read_slice_file(index, 0)).get(WEIGHTS_TENSOR)
+        if stored is None or (stored.dtype, stored.shape) != (part.dtype, part.shape):
+            raise BadCheckpoint(f"the stored weights of slice {index} do not match their table")
+        part[:] = stored
+    return weights
+
+
+def read_rows(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
+    """Yield the records of a row store in ascending order of keys, without deleted or expired ones.
+
+    One file of the full copy and one of each increment are in memory at a time.
+
+    Args:
+        checkpoint: The checkpoint.
+        store: The index of a sparse table, or of admission counters; see `store_widths`.
+
+    Raises:
+        BadCheckpoint: A file is damaged.
+    """
+    for index, stored in enumerate(checkpoint.manifest.slices):
+        newest_first = sorted({file.layer for file in stored.files}, reverse=True)
+        layers = [_read_layer(checkpoint, index, store, layer) for layer in newest_first]
+        for block in _merge(layers):
+            present = ~is_absent(block.values)
+            if present.all():
+                yield block
+            elif present.any():
+                yield RowBlock(block.keys[present], block.values[present])
+
+
+def read_increment(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
+    """Yield the records that a checkpoint's own increment has for a store; raises like `read_rows`."""
+    for index, stored in enumerate(checkpoint.manifest.slices):
+        last = stored.files[-1]
+        if last.layer and not last.age:
+            yield from _read_layer(checkpoint, index, store, last.layer)
+
+
+def _read_layer(checkpoint: Checkpoint, index: int, store: int, layer: int) -> Iterator[RowBlock]:
+    """Yield a store's records in the full copy, or in one increment, of slice ``index``."""
+    stored = checkpoint.manifest.slices[index]
+    width = store_widths(checkpoint.manifest.spec)[store]
+    for number, file in enumerate(stored.files[1:], 1):
+        if (file.store, file.layer) == (store, layer) and file.rows:
+            yield decode_rows(checkpoint.read_slice_file(index, number), stored, file, width)
+
+
+def _merge(layers: Sequence[Iterator[RowBlock]]) -> Iterator[RowBlock]:
+    """Merge streams of ascending, non-empty blocks. The first stream that has a key decides."""
+    heads = {layer: block for layer in layers if (block := next(layer, None)) is not None}
+    while heads:
+        # No stream has a key up to this one in a later block.
+        last = min(block.keys[-1] for block in heads.values())
+        ends = {layer: int(one.keys.searchsorted(last, "right")) for layer, one in heads.items()}
+        yield merge_blocks([heads[layer].part(0, end) for layer, end in ends.items()])
+        for layer, end in ends.items():
+            if end < (count := len(heads[layer].keys)):
+                heads[layer] = heads[layer].part(end, count)
+            elif (block := next(layer, None)) is not None:
+                heads[layer] = block
+            else:
+                del heads[layer]

@@ -1,0 +1,240 @@
+"""Chains of increments, and the versions that they store, from a real slice but without a network."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from paramserver.checkpoint.calls import StorageCalls
+from paramserver.checkpoint.manifest import Version, slice_file_name
+from paramserver.checkpoint.messages import StoredSlice, WriteSlices
+from paramserver.checkpoint.retention import SECONDS_PER_DAY, Retention
+from paramserver.checkpoint.runs import chains
+from paramserver.checkpoint.runs.checkpointer import Checkpointer
+from paramserver.checkpoint.runs.run_log import RunLog
+from paramserver.checkpoint.runs.saved import Checkpoint, load_latest, open_log
+from paramserver.checkpoint.runs.snapshots import Snapshot
+from paramserver.checkpoint.runs.versions import VersionReader
+from paramserver.checkpoint.slices import files
+from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of, merge_blocks
+from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.table import TableSpec
+from paramserver.errors import BadCheckpoint, TryAgain, UnknownVersion
+from paramserver.scheduler.machine.run import Run
+from paramserver.shard.pinning import SliceSnapshot
+from paramserver.shard.rows import changes, scan
+from paramserver.shard.rows.partition import RowMemory, RowPartition, lacks_row
+from paramserver.shard.rows.update import RowGradients, RowUpdate
+from paramserver.shard.table import ShardTable
+from tests.harness.checkpoints import DAMAGE, manifest_path
+
+ROWS = RowsSpec(dim=4, admit_after=2, expire_after=8)
+TABLE = TableSpec(size=2, consistency="bsp", rows={"a": ROWS}, row_slices=1)
+SPEC = RunSpec(name="run", examples=100, table=TABLE)
+
+
+class Trainer:
+    """Updates one slice's rows, and commits versions with a real `Checkpointer`."""
+
+    replicas = ()
+
+    def __init__(self, output: Path, rng: np.random.Generator) -> None:
+        self.log, self.reader, self._rng = RunLog(open_log(output)), VersionReader(output), rng
+        self.rows, self.calls = RowPartition(TABLE, RowMemory()), StorageCalls(None, 60.0)
+        self.keep = Retention(2, versions=100)
+        self.checkpointer = Checkpointer(SPEC, mock.Mock(), str, output)
+        self.checkpointer.snapshots = mock.Mock(
+            take=self._take, session=lambda **_: contextlib.nullcontext()
+        )
+        for _ in range(ROWS.admit_after):
+            self.update(np.arange(400))
+
+    def update(self, ids: np.ndarray) -> None:
+        keys = np.unique(keys_of(ids))
+        gradient = RowBlock(keys, self._rng.random((len(keys), ROWS.dim), np.float32))
+        update = RowUpdate([RowGradients(self.rows, (gradient,), 1.0)], 1)
+        update.compute()
+        update.apply()
+
+    async def _take(self, _: object) -> tuple[object, Snapshot]:
+        scheduler, step = Run(SPEC, 0.0), self.rows.n
+        scheduler.step.number = step
+        primaries: Any = self
+        return scheduler.progress(0.0), Snapshot(primaries, "id", step, [(step, step)])
+
+    async def write(self, message: WriteSlices, _: object) -> list[StoredSlice]:
+        rows, step = self.rows.pin(), self.rows.n
+        rows.track_changes(message.folder)
+        snapshot = SliceSnapshot(step, step, {"weights": np.full(2, step, np.float32)}, rows)
+        folder = files.FolderFiles(self.calls, self.log.checkpoints, message.folder)
+        stored = await files.write_slice(self.calls, folder, 0, snapshot, message.increment)
+        rows.release()
+        return [stored]
+
+    async def learn(self, failure: Exception | None = None) -> Checkpoint:
+        """Change a few rows and counters, and commit a version."""
+        self.update(self._rng.integers(350, 450, 20))
+        opaque, check = mock.AsyncMock(return_value=[]), mock.AsyncMock(side_effect=failure)
+        return await self.checkpointer.save(
+            self.log, opaque, check, keep=self.keep, version=Version()
+        )
+
+    def numbers(self, state: str = "ok") -> list[int]:
+        return [one.version.number for one in self.reader.list() if one.state == state]
+
+
+@pytest.fixture
+def trainer(
+    tmp_path: Path, rng: np.random.Generator, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Trainer]:
+    monkeypatch.setattr(chains, "MAX_INCREMENTS", 3)
+    monkeypatch.setattr(files, "FILE_BYTES", 4000)
+    monkeypatch.setattr(scan, "CHUNK_BYTES", 1000)
+    trainer = Trainer(tmp_path, rng)
+    with contextlib.closing(trainer.calls), contextlib.closing(trainer.checkpointer):
+        yield trainer
+
+
+def listed(*blocks: RowBlock) -> list[tuple[int, bytes]]:
+    return [(key, row.tobytes()) for block in blocks for key, row in zip(*block, strict=True)]
+
+
+def in_memory(rows: RowPartition | None) -> list[object]:
+    assert rows is not None
+    pinned = rows.pin()
+    blocks = [pinned.read(store, np.unique(pinned.keys(store))) for store in (0, 1)]
+    pinned.release()
+    return [*map(listed, blocks)]
+
+
+def on_disk(checkpoint: Checkpoint) -> list[object]:
+    return [listed(*chains.read_rows(checkpoint, store)) for store in (0, 1)]
+
+
+async def test_every_version_is_read_and_restored_exactly(trainer: Trainer) -> None:
+    longer = ROWS.model_copy(update={"expire_after": 99})  # which must revive no row
+    lengths = []
+    for _ in range(10):
+        manifest = (checkpoint := await trainer.learn()).manifest
+        lengths.append(len(manifest.chain))
+        table = ShardTable("t", TABLE.model_copy(update={"rows": {"a": longer}}), 0)
+        table.add_slice(0, 1)
+        folder = files.FolderFiles(trainer.calls, checkpoint.log, manifest.folder, manifest.chain)
+        slice_ = table.slices[0]
+        await files.restore_slice(
+            trainer.calls, folder, manifest.slices[0], table, slice_, lambda: True
+        )
+        assert on_disk(checkpoint) == in_memory(slice_.rows) == in_memory(trainer.rows)
+        assert (chains.read_weights(checkpoint) == checkpoint.step).all()
+    assert lengths == [0, 0, 1, 2, 3, 0, 1, 2, 3, 0]
+
+
+async def test_an_increment_reads_and_writes_only_the_changed_rows(trainer: Trainer) -> None:
+    for _ in range(2):
+        await trainer.learn()
+    with mock.patch.object(trainer.rows.stores[0], "keys", side_effect=AssertionError):
+        checkpoint = await trainer.learn()
+    assert 0 < len(listed(*chains.read_increment(checkpoint, 0))) <= 20
+
+
+async def test_changes_lead_to_any_later_version_even_in_another_chain(trainer: Trainer) -> None:
+    versions = [await trainer.learn() for _ in range(9)]
+    for index, held in enumerate(versions[:-1]):
+        assert trainer.reader.changes(versions[-1], held) is None
+        for new in versions[index + 1], versions[-1]:
+            (changed,) = trainer.reader.changes(held, new) or ()
+            keys, records = merge_blocks([changed, *chains.read_rows(held, 0)])
+            live = ~lacks_row(ROWS, records, new.step)
+            assert listed(RowBlock(keys[live], records[live])) == on_disk(new)[0]
+
+
+@pytest.mark.parametrize("doubt", ["failed try", "failover", "flipped", "gone"])
+async def test_any_doubt_leads_to_a_full_copy(trainer: Trainer, doubt: str) -> None:
+    *_, last = [await trainer.learn() for _ in range(3)]
+    if doubt == "failed try":
+        with pytest.raises(TryAgain):
+            await trainer.learn(TryAgain("diverged"))
+    elif doubt == "failover":
+        trainer.rows.changed_since, trainer.rows.changed = None, []
+    else:
+        DAMAGE[doubt](max(last.directory.iterdir()))
+    checkpoint = await trainer.learn()
+    assert (checkpoint.manifest.chain, trainer.numbers()[0]) == ((), 4)
+    assert on_disk(checkpoint) == in_memory(trainer.rows)
+
+
+def test_tracking_has_the_updates_since_the_pin_and_is_bounded(
+    trainer: Trainer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_RECENT_KEYS", 8)
+    monkeypatch.setattr("paramserver.shard.rows.partition.MAX_TURN_BYTES", 100)
+    first = trainer.rows.pin()
+    trainer.update(np.arange(3))
+    trainer.update(np.arange(3, 9))
+    assert trainer.rows.unwritten
+    first.track_changes("first")
+    trainer.update(np.arange(9, 20))
+    second = trainer.rows.pin()
+    trainer.update(np.arange(400))
+    assert {*second.changed_keys(0)} == {*keys_of(np.arange(20))}
+    assert (second.changed_since, trainer.rows.pin().changed_since) == ("first", None)
+
+
+async def test_a_damaged_full_copy_falls_back_to_the_other_chain(
+    trainer: Trainer, tmp_path: Path
+) -> None:
+    trainer.keep = Retention(2)
+    versions = [await trainer.learn() for _ in range(9)]
+    assert trainer.numbers() == [9, 8, 5]
+    DAMAGE["flipped"](versions[5].directory / slice_file_name(0, 1))
+    with pytest.raises(BadCheckpoint) as damage, trainer.reader.reading(versions[-1]):
+        versions[-1].verify()
+    load_latest(tmp_path).previous(damage.value).verify()
+    assert (trainer.numbers(), trainer.numbers("damaged")) == ([5], [9, 8])
+
+
+async def test_the_last_versions_of_earlier_days_stay(trainer: Trainer) -> None:
+    trainer.keep, versions = Retention(2, versions=3, days=2), []
+    for day in 1, 2, 2, 5, 9, 9, 9, 9, 9:
+        with mock.patch("time.time", return_value=float(day * SECONDS_PER_DAY)):
+            versions.append(await trainer.learn())
+    assert trainer.numbers() == [9, 8, 7, 5, 4, 3]
+    needed = {key for n in trainer.numbers() for key in trainer.reader.open(n).manifest.sizes}
+    assert needed == {key for key in versions[0].log.directory.list("") if "log/" not in key}
+    with pytest.raises(UnknownVersion), trainer.reader.reading(versions[0]):
+        versions[0].verify()
+    with pytest.raises(UnknownVersion, match="it has 3, 4, 5, 7, 8, 9"):
+        trainer.reader.open(6)
+
+
+async def test_a_rollback_commits_a_copy_with_a_number_never_used(trainer: Trainer) -> None:
+    versions = [await trainer.learn() for _ in range(5)]
+    DAMAGE["gone"](manifest_path(versions[-1].directory))
+    copy = RunLog(trainer.log.checkpoints).recommit(old := trainer.reader.open(3))
+    assert (trainer.numbers(), trainer.numbers("undone")) == ([6, 3, 2, 1], [4])
+    assert (len(trainer.reader.unreadable), trainer.reader.list()[0].version.restored_from) == (
+        1,
+        3,
+    )
+    assert (on_disk(copy), copy.manifest.chain) == (on_disk(old), ())
+    assert trainer.reader.changes(versions[3], copy) is None
+    assert copy.previous(BadCheckpoint("damaged")).version == old.version
+
+
+async def test_a_copy_in_another_log_is_self_contained(trainer: Trainer, tmp_path: Path) -> None:
+    first, *_, last = [await trainer.learn() for _ in range(4)]
+    reader = VersionReader(other := tmp_path / "other")
+    assert not reader.list()
+    for source in first, last:  # the second replaces the first, at the same position
+        other.mkdir()
+        RunLog(open_log(other)).add_copy(source.manifest, source.directory)
+        assert [one.version for one in reader.list()] == [source.version]
+        assert on_disk(load_latest(other)) == on_disk(source)
+        shutil.rmtree(other)
