@@ -35,12 +35,12 @@ class Histogram:
     def __repr__(self) -> str:
         return f"<Histogram of {self.total}: mean {self.mean:.2f}, max {self.max}>"
 
-    def add(self, value: int) -> None:
-        """Record one observation of ``value``."""
+    def add(self, value: int, count: int = 1) -> None:
+        """Record ``count`` observations of ``value``."""
         bucket = value if value < EXACT_BELOW else 1 << (value.bit_length() - 1)
-        self.counts[bucket] = self.counts.get(bucket, 0) + 1
-        self.sum += value
-        self.total += 1
+        self.counts[bucket] = self.counts.get(bucket, 0) + count
+        self.sum += value * count
+        self.total += count
         if value > self.max:
             self.max = value
 

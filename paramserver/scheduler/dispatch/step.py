@@ -101,7 +101,7 @@ class BspSteps:
         epoch: Epoch of step `number`.
         position: Examples of this epoch that closed steps have covered.
         epoch_sums: Metrics of those examples.
-        last_sums: Metrics of the last closed step.
+        last_sums: Metrics of the steps that closed last; a solver's steps close one at a time.
         last_stop: End position of the last closed step's minibatch.
         assignments: The windows that have open steps, in order.
         results: Metrics of the open steps' microbatches, by step and microbatch.
@@ -372,21 +372,35 @@ class BspSteps:
             workers.active[peer].step > self.number for peer in item.ranges
         )
 
-    def close(self, statistics: Statistics, journal: Journal, now: float) -> None:
-        """Add the metrics of the current step to the statistics, and advance to the next step.
+    def closable(self, limit: int) -> int:
+        """Return how many steps can close together, from 1 to `limit`, once `can_close` is True.
 
-        The shards must have committed the current step.
+        They are the current step, and those after it in its window that are committed and have all
+        their metrics.
         """
-        window, by_index = self.assignments[0].window, self.results.pop(self.number, {})
-        minibatch = window.minibatch(self.number)
-        results = [by_index[index] for index in sorted(by_index)]
-        self.last_sums, self.last_stop = MetricSums(), minibatch.stop
+        window = self.assignments[0].window
+        end = min(self.number + limit, self.committed, window.end)
+        step = self.number + 1
+        while step < end and len(self.results.get(step, ())) == window.microbatches:
+            step += 1
+        return step - self.number
+
+    def close(self, statistics: Statistics, journal: Journal, now: float, count: int = 1) -> None:
+        """Add the metrics of the next `count` steps to the statistics, and advance past them.
+
+        The shards must have committed those steps, which must lie in one window.
+        """
+        window, steps = self.assignments[0].window, range(self.number, self.number + count)
+        reported = [self.results.pop(step, {}) for step in steps]
+        results = [by_index[index] for by_index in reported for index in sorted(by_index)]
+        start = window.minibatch(steps[0]).start
+        self.last_sums, self.last_stop = MetricSums(), window.minibatch(steps[-1]).stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
-        statistics.count_step(self.last_sums, len(minibatch), now)
-        statistics.pushes[0] += window.microbatches
-        statistics.staleness.add(0)
-        self.number += 1
+        statistics.count_steps(self.last_sums, self.last_stop - start, now, count)
+        statistics.pushes[0] += count * window.microbatches
+        statistics.staleness.add(0, count)
+        self.number += count
         self.committed = max(self.committed, self.number)
         if self.number == window.end:
             del self.assignments[0]

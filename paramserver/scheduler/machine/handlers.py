@@ -374,7 +374,7 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
     run.step.record_committed(request.committed or 0)
     while run.step.number < (request.committed or 0):
-        run.close_step(now)
+        run.close_steps(now)
     state = run.progress(now)
     return SnapshotAt(
         step=run.final_step, state=state, chain_version=run.ranges.bound.chain_version

@@ -219,14 +219,18 @@ class Run:
         if self.spec.runs_script:
             return
         while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
-            self.close_step(now)
+            # One report may complete hundreds of short steps, which are cheaper to count together.
+            limit = self.statistics.training.room
+            if self.snapshot_step is not None and self.snapshot_step > self.step.number:
+                limit = min(limit, self.snapshot_step - self.step.number)
+            self.close_steps(now, self.step.closable(limit))
         if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
             self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, pace)
 
-    def close_step(self, now: float) -> None:
-        """Record the oldest unfinished BSP step as done, now that the shards have committed it."""
+    def close_steps(self, now: float, count: int = 1) -> None:
+        """Record the oldest `count` unfinished BSP steps as done; the shards have committed them."""
         epochs = self.statistics.epochs_done
-        self.step.close(self.statistics, self.journal, now)
+        self.step.close(self.statistics, self.journal, now, count)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
         if self.step.number == self.snapshot_step:

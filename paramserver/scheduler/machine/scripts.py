@@ -110,7 +110,7 @@ def _apply(run: Run, one: ScriptRecord, now: float) -> None:
         sums = {name: mean * one.examples for name, mean in one.metrics.items()}
         result = MetricSums(one.examples, sums) if "loss" in sums else MetricSums()
         statistics.steps, statistics.reported_rate = one.step, one.learning_rate
-        statistics.count_step(result, one.examples, now)
+        statistics.count_steps(result, one.examples, now)
         run.step.number = run.step.committed = statistics.steps
         group.examples = max(group.examples, one.examples)
         run.batch_size = group.examples or run.batch_size

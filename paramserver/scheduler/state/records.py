@@ -112,8 +112,16 @@ class Curve:
     every: Annotated[Count, Field(gt=0)] = 1
     in_last: Count = 0
 
-    def add(self, result: MetricSums, examples: int, learning_rate: float) -> None:
-        """Append a result, with the run's example count and learning rate at that time."""
+    @property
+    def room(self) -> int:
+        """The number of further results that are certain to fall into one point."""
+        return self.every - self.in_last or self.every
+
+    def add(self, result: MetricSums, examples: int, learning_rate: float, count: int = 1) -> None:
+        """Append a result, with the run's example count and learning rate at that time.
+
+        `result` may also be the sum of `count` consecutive results, if there is `room` for them.
+        """
         if self.in_last == self.every or not self.points:
             if len(self.points) == MAX_POINTS:
                 self._halve()
@@ -122,7 +130,7 @@ class Curve:
         last = self.points[-1]
         last.examples, last.learning_rate = examples, learning_rate
         last.sums.add(result)
-        self.in_last += 1
+        self.in_last += count
 
     def _halve(self) -> None:
         for first, second in zip(self.points[::2], self.points[1::2], strict=True):

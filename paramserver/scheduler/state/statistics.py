@@ -219,10 +219,14 @@ class Statistics(Totals):
         self.versions = self.versions[0] + versions[0], self.versions[1] + versions[1]
         self.repeated_examples += repeated
 
-    def count_step(self, result: MetricSums, examples: int, now: float) -> None:
-        """Record one weight update, with its metrics and the number of examples it covers."""
+    def count_steps(self, result: MetricSums, examples: int, now: float, count: int = 1) -> None:
+        """Record `count` weight updates, with their total metrics and number of examples.
+
+        The training curve must have `Curve.room` for that many.
+        """
         self.examples += examples
-        self.training.add(result, self.examples, self.learning_rate)
+        self.steps += count - 1  # the curve gets the learning rate of the last of them
+        self.training.add(result, self.examples, self.learning_rate, count)
         if self.recent.examples >= RECENT_EXAMPLES:
             self.recent = MetricSums()
         self.recent.add(result)

@@ -31,10 +31,12 @@ from paramserver.scheduler.messages import (
     TrainRange,
 )
 from tests.harness.runs import (
+    SPEED,
     SUMS,
     A,
     B,
     apply_event,
+    metrics_of,
     plan_of,
     report,
     request_pull,
@@ -405,3 +407,20 @@ def test_epoch_ends_by_position_even_without_results() -> None:
         step.extend(16, run.workers, 1.0)
         step.close(statistics, run.journal, 1.0)
     assert (statistics.epochs_done, step.epoch, step.position) == (1, 1, 0)
+
+
+def test_steps_that_are_reported_together_count_as_they_do_one_by_one() -> None:
+    def snapshot_after(steps_per_report: int) -> dict[str, Any] | None:
+        run = Run(spec(examples=3210, epochs=5, microbatches=2), 0.0)
+        start_run(run, A)
+        run.request_snapshot(703)
+        while run.snapshot is None:
+            plan = plan_of(run, A)
+            end = min(plan.first + steps_per_report, run.step.horizon)
+            steps = range(plan.first, end)
+            done = [one for step in steps for one in metrics_of(plan, step, {"loss": step % 7})]
+            progress, speed = StepProgress(end, end, None), SPEED._replace(step=0.001)
+            apply_event(run, report(A, microbatches=done, progress=progress, speed=speed), 0.0)
+        return run.snapshot
+
+    assert snapshot_after(50) == snapshot_after(1)
