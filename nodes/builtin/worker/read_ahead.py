@@ -9,11 +9,10 @@ An example depends only on its epoch and its position, so reading ahead never ch
 
 from __future__ import annotations
 
-import contextlib
-import threading
 import time
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -32,28 +31,21 @@ Arrays = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 """The features, labels and sample weights of some examples, as in `Dataset.minibatch`."""
 
 
-class _Chunk:
-    """Consecutive examples from the position ``start`` of an epoch, which a thread gathers."""
+class _Chunk(NamedTuple):
+    """The examples at the positions ``[start, stop)`` of an epoch, which the thread gathers."""
 
-    def __init__(self, dataset: Dataset, seed: int, epoch: int, start: int, arrays: Arrays) -> None:
-        self.epoch, self.start, self.arrays = epoch, start, arrays
-        self.stop = min(start + len(arrays[0]), dataset.examples)
-        self._is_complete = False
-        self._thread = threading.Thread(
-            target=self._gather, args=(dataset, seed), name="read-ahead", daemon=True
-        )
-        self._thread.start()
-
-    def _gather(self, dataset: Dataset, seed: int) -> None:
-        x, y, w = (array[: self.stop - self.start] for array in self.arrays)
-        with contextlib.suppress(Exception):  # the reader tries again, and raises the error then
-            dataset.minibatch(seed, self.epoch, self.start, self.stop, x, y, w)
-            self._is_complete = True
+    epoch: int
+    start: int
+    stop: int
+    arrays: Arrays
+    gathered: Future[Any]
 
     def wait(self) -> bool:
-        """Wait for the thread, whose fetches of blocks have timeouts; return True if it succeeded."""
-        self._thread.join()
-        return self._is_complete
+        """Wait for the thread, whose fetches of blocks have timeouts; return True if it succeeded.
+
+        After a failure, the reader gathers the examples itself, and raises the error then.
+        """
+        return self.gathered.exception() is None
 
 
 class ReadAhead:
@@ -62,6 +54,8 @@ class ReadAhead:
     def __init__(self, dataset: Dataset, seed: int) -> None:
         self._dataset, self._seed = dataset, seed
         self._thread_dataset = replace(dataset)  # a dataset's cached order is not thread-safe
+        # The thread starts with the first chunk, and ends when this object is collected.
+        self._thread = ThreadPoolExecutor(1, "read-ahead")
         self._examples = dataset.examples
         row_bytes = sum(array.nbytes for array in dataset.buffers(1))
         self._chunk_rows = min(MAX_CHUNK_ROWS, MAX_CHUNK_BYTES // row_bytes, self._examples)
@@ -106,7 +100,11 @@ class ReadAhead:
             arrays = reused.arrays
         else:
             arrays = *self._dataset.buffers(self._chunk_rows), np.ones(self._chunk_rows, np.float32)
-        return _Chunk(self._thread_dataset, self._seed, epoch, start, arrays)
+        stop = min(start + self._chunk_rows, self._examples)
+        x, y, w = (array[: stop - start] for array in arrays)
+        gather = self._thread_dataset.minibatch
+        gathered = self._thread.submit(gather, self._seed, epoch, start, stop, x, y, w)
+        return _Chunk(epoch, start, stop, arrays, gathered)
 
     def _copy(self, epoch: int, span: Span, out: Arrays) -> bool:
         """Copy the examples that follow the last read; return False if their chunk has failed."""

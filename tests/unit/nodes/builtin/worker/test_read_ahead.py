@@ -30,7 +30,7 @@ class Reader:
     def _augment(self, x: Any, seed: int, epoch: int, rows: Any) -> None:
         if epoch == self.damaged_epoch:
             raise DataError("damaged block")
-        if threading.current_thread().name != "read-ahead":
+        if not threading.current_thread().name.startswith("read-ahead"):
             self.on_demand += len(rows)
         x += epoch
 
