@@ -4,7 +4,7 @@ One peer already computes on all cores, and exchanges nothing with other process
 therefore shortens a step only if both of these conditions hold:
 
 - One peer would leave part of the machine idle. That is so with a second GPU, and on a CPU if the
-  layers are too small to keep all cores busy, as in a small transformer or a recurrent network.
+  layers are too small to keep all cores busy, as in a recurrent network.
 - Each peer has enough to compute to make up for exchanging the gradients and the weights.
 
 The number of peers is the default number of microbatches, which affects rounding. The choice therefore
@@ -20,7 +20,7 @@ from nodes.builtin.driver.task import RecipeTask
 
 FLOPS_PER_MULTIPLY_ADD = 6
 """A multiply-add is two operations, and the backward pass costs twice as much as the forward pass."""
-LAYER_FLOPS_PER_CORE = 2e8
+LAYER_FLOPS_PER_CORE = 5e7
 """A core is worth waking for a layer that gives it this many operations in a step."""
 PEER_FLOPS, PEER_FLOPS_PER_PARAMETER = 1e9, 500
 """The operations that a peer must compute in a step, in all and for each parameter, to outweigh its

@@ -30,7 +30,7 @@ from scripts.benchmarks.suites.kernels.networks import CHARACTERS, STEPS, miniba
 IMAGES, TEXT = ((28, 28), 10, 1), ((STEPS,), CHARACTERS, STEPS)
 RECIPES = {"mnist": IMAGES, "lenet": IMAGES, "charlm-transformer": TEXT, "charlm-lstm": TEXT}
 """The input shape, the number of classes and the number of positions of each bundled recipe's data."""
-MICROBATCHES = 4
+MICROBATCHES = (1, 2, 4)
 """Each recipe is counted with its own number of microbatches, and with this one."""
 SMALL_LAUNCH = 1024
 """A launch with fewer work-items leaves most of a GPU idle."""
@@ -46,7 +46,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
             recipe = tomllib.loads(bundled_recipe_text(name))
             model = Model(ModelConfig.model_validate(recipe["model"]), *RECIPES[name])
             train = recipe["train"]
-            for count in (train.get("microbatches", 1), MICROBATCHES):
+            for count in MICROBATCHES:
                 case = Case(f"{name}/{count}", "MB")
                 if reporter.selects(case):
                     spans = Span(0, train["batch_size"]).split(count)

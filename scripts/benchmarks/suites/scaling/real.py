@@ -20,6 +20,8 @@ MNIST_DEFAULT = Case("default/mnist", "examples/s", 1.0, target=0.97)
 MNIST_TWO = Case("two-peers/mnist", "examples/s", 1.0)
 LENET_DEFAULT = Case("default/lenet", "examples/s", 1.0, target=0.97)
 TRANSFORMER_DEFAULT = Case("default/transformer", "examples/s", 1.0, target=0.97)
+TRANSFORMER_TWO = Case("two-peers/transformer", "examples/s", 1.0)
+LSTM_DEFAULT = Case("default/lstm", "examples/s", 1.0, target=0.97)
 MNIST_STRONG = Case("global-batch/mnist", "examples/s", 1.0, target=1.35)
 LENET_STRONG = Case("global-batch/lenet", "examples/s", 1.0, target=1.35)
 LENET_WEAK = Case("worker-batch/lenet", "examples/s", 1.0, target=1.7)
@@ -27,7 +29,8 @@ TRANSFORMER_WEAK = Case("worker-batch/transformer", "examples/s", 1.0, target=1.
 CASES = (
     *(MNIST_DEFAULT, MNIST_TWO, MNIST_STRONG),
     *(LENET_DEFAULT, LENET_STRONG, LENET_WEAK),
-    *(TRANSFORMER_DEFAULT, TRANSFORMER_WEAK),
+    *(TRANSFORMER_DEFAULT, TRANSFORMER_TWO, TRANSFORMER_WEAK),
+    LSTM_DEFAULT,
 )
 
 
@@ -60,11 +63,13 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         def two_peers(job: Job) -> SteadyRun:
             return on_cores(2, _with_peers(2, job))
 
-        def one_core(job: Job) -> SteadyRun:  # one peer is fastest with an unsplit batch
-            return on_cores(1, _with_peers(1, job).with_keys({"train.microbatches": 1}))
+        def one_core(job: Job) -> SteadyRun:
+            return on_cores(1, _unsplit(job))
 
         mnist_one, mnist_two = on_cores(2, _with_peers(1, mnist)), two_peers(mnist)
         lenet_alone = one_core(lenet)
+        transformer_one = on_cores(2, _with_peers(1, transformer))
+        lstm = Job("charlm-lstm", transformer.overrides)
         groups = (
             (
                 Pairing(MNIST_DEFAULT, on_cores(2, mnist), ONE_PEER, mnist_one),
@@ -77,7 +82,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
                 Pairing(LENET_WEAK, two_peers(_double_batch(lenet)), ONE_CORE, lenet_alone),
             ),
             (
-                default(TRANSFORMER_DEFAULT, transformer),
+                Pairing(TRANSFORMER_DEFAULT, on_cores(2, transformer), ONE_PEER, transformer_one),
+                Pairing(TRANSFORMER_TWO, two_peers(transformer), ONE_PEER, transformer_one),
                 Pairing(
                     TRANSFORMER_WEAK,
                     two_peers(_double_batch(transformer)),
@@ -85,6 +91,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
                     one_core(transformer),
                 ),
             ),
+            (Pairing(LSTM_DEFAULT, on_cores(2, lstm), ONE_PEER, on_cores(2, _unsplit(lstm))),),
         )
         for group in groups:
             pairings = [pairing for pairing in group if pairing.case in cases]
@@ -95,6 +102,11 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 
 def _with_peers(count: int, job: Job) -> Job:
     return job.with_keys({"cluster.peers": count})
+
+
+def _unsplit(job: Job) -> Job:
+    """Return the job on one peer, which is fastest with one microbatch."""
+    return _with_peers(1, job).with_keys({"train.microbatches": 1})
 
 
 def _double_batch(job: Job) -> Job:
