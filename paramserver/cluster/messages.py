@@ -94,6 +94,8 @@ ProblemKind = Literal[
     "under_replicated",
     "peer_unreachable",
     "checkpoint_failed",
+    "follow_stalled",
+    "bad_input",
     "slow_link",
     "replay_mismatch",
 ]

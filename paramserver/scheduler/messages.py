@@ -1,4 +1,6 @@
-"""Messages between a run's scheduler and its workers, driver and operators (kinds 87, 93 to 127).
+"""Messages between a run's scheduler and its workers, driver and operators.
+
+They have the kinds 87, 93 to 127, 188 and 189.
 
 In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
 positions index the epoch's permutation, and ranges are half-open.
@@ -12,7 +14,15 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field, SkipValidation
 
 from paramserver.base import PeerId
-from paramserver.config import MAX_METRICS, MAX_WEIGHT, MetricName, RateValue, Sums, Window
+from paramserver.config import (
+    MAX_EXAMPLES,
+    MAX_METRICS,
+    MAX_WEIGHT,
+    MetricName,
+    RateValue,
+    Sums,
+    Window,
+)
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.run_document import RunDocument, Validation
 
@@ -108,6 +118,7 @@ class Evaluate:
             which do not change during the pass.
         split: "validation" or "test".
         pass_id: Identifies the pass. All ranges of a pass use the same weights.
+        data: See `Window.data`.
     """
 
     assignment: int
@@ -116,6 +127,7 @@ class Evaluate:
     step: int | None
     split: str
     pass_id: int
+    data: str | None = None
 
 
 @message(103)
@@ -833,3 +845,43 @@ class FetchEvalStats(RequestMessage[EvalStatsChunk]):
     run: str
     start: int
     offset: int
+
+
+class DataFile(NamedTuple):
+    """A file of a follow run. The `fingerprint` identifies its examples to the workers."""
+
+    name: str
+    fingerprint: str
+    examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
+
+
+@message(188)
+class LearnFile(RequestMessage[Ack]):
+    """Score `file` and then train on it, if the follow run has learned exactly `files` files."""
+
+    run: str
+    attempt: int
+    files: int
+    file: DataFile
+
+
+class VersionDone(NamedTuple):
+    """A version that is committed in `directory`; see `paramserver.checkpoint.manifest.Version`."""
+
+    number: Increment
+    file: str | None
+    score: dict[str, Annotated[float, Field(allow_inf_nan=False)]]
+    restored_from: int | None
+    directory: str
+
+
+@message(189)
+class FeedStatus(RequestMessage[Ack]):
+    """What the driver of a follow run contributes to its status; see `FollowDocument`."""
+
+    run: str
+    attempt: int
+    version: VersionDone | None
+    quarantined: Increment
+    last_quarantined: str | None
+    error: str | None

@@ -103,6 +103,20 @@ class CheckpointEvent(JournalEntry):
     error: str | None
 
 
+class VersionEvent(JournalEntry):
+    """A follow run has committed a version, or has resumed from it.
+
+    `metrics` is the score of `file` before it was learned. The first fit has no `file`.
+    """
+
+    kind: Literal["version"]
+    message: str
+    version: int
+    file: str | None
+    file_examples: int
+    metrics: Metrics
+
+
 class BatchSizeEvent(JournalEntry):
     """An operator changed the batch size."""
 
@@ -142,7 +156,7 @@ Notice = (
     WorkerEvent | PhaseEvent | BatchSizeEvent | LearningRateEvent | MicrobatchesEvent | HintEvent
 )
 """The events that are not periodic; the status page lists their messages."""
-JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | Notice
+JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | VersionEvent | Notice
 
 
 class Validation(TypedDict):
@@ -225,6 +239,37 @@ class TimeBreakdownDocument(TypedDict):
     workers: dict[str, TimeDocument]
 
 
+class FileScore(TypedDict):
+    """The `metrics` of a file before it was learned, and the `version` that learning it gave."""
+
+    version: int
+    file: str
+    examples: int
+    metrics: Metrics
+
+
+class FollowDocument(TypedDict):
+    """The status of a follow run after its first fit.
+
+    Attributes:
+        version: The newest version; None until the first is committed.
+        files: The number of files that were learned since the first fit.
+        file: The file that is being scored or learned.
+        scores: The scores of the most recent files, the oldest first.
+        quarantined: The number of files that were set aside.
+        last_quarantined: The name of the last of them, and the reason.
+        error: The I/O error that holds the run up, while the driver retries.
+    """
+
+    version: int | None
+    files: int
+    file: str | None
+    scores: list[FileScore]
+    quarantined: int
+    last_quarantined: str | None
+    error: str | None
+
+
 class RunDocument(TypedDict):
     """The status of a run.
 
@@ -251,6 +296,8 @@ class RunDocument(TypedDict):
         left: The names in `evicted` of the workers that shut down gracefully.
         disabled: The names of the workers that an operator has disabled, present or not.
         deferred: The names of a script's workers that wait to join at the start of the next epoch.
+        follow: Set once a follow run has ended its first fit. The totals of epochs and of examples are
+            then 0, and `test_metrics` is the score of the latest file.
     """
 
     run: str
@@ -295,11 +342,13 @@ class RunDocument(TypedDict):
     left: list[str]
     disabled: list[str]
     deferred: list[str]
+    follow: FollowDocument | None
 
 
 def checkpoint_age(run: RunDocument) -> float:
     """Return the seconds since a run's last checkpoint, or else since its attempt started."""
     saved = [e["elapsed"] for e in run["events"] if e["kind"] == "checkpoint" and not e["error"]]
+    saved += [e["elapsed"] for e in run["events"] if e["kind"] == "version"]
     return run["elapsed"] - max(saved, default=0.0)
 
 

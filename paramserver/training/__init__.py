@@ -5,6 +5,7 @@ worker computes what (`paramserver.scheduler`), apply updates (`paramserver.shar
 checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 
 - `task` defines the protocols that a kind of model implements. Start reading there.
+- `feed` adds the protocols of a follow run, whose data arrives file by file.
 - `driver` submits a run, follows it, and saves its checkpoints and its model.
 - `worker` pulls weights, computes and pushes, in each consistency model.
 - `replica` is the worker of a script, which has its own weights and only adds gradients.
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from paramserver.training.driver.ownership import discard, read_submitted, withdraw
     from paramserver.training.driver.plan import Plan, Resume, new_run_name
     from paramserver.training.driver.restarts import drive
+    from paramserver.training.driver.rollback import roll_back
     from paramserver.training.events import (
         EVENTS_FILE,
         Event,
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
         Sink,
         with_validation,
     )
+    from paramserver.training.feed import Feed, FollowCompute, NewFile
     from paramserver.training.replica.collective import Collective
     from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
     from paramserver.training.replica.replica import ScriptReplica

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base import encode_json, write_atomic
-from paramserver.checkpoint import ObjectUrl, parse_location
+from paramserver.checkpoint import Checkpoint, ObjectUrl, parse_location
 from paramserver.errors import TryAgain
 from paramserver.scheduler import RunDocument, TimeBreakdownDocument, Validations
 
@@ -53,6 +53,8 @@ class Result:
             model of an earlier attempt.
         rows: The number of rows in each sparse table of that model; empty for a dense model.
         checkpoint: Directory of the final checkpoint, or None.
+        version: The newest version of a follow run, or None. The test metrics are then the score of
+            its file before that was learned.
         resume: Command that resumes an unfinished run, or None without a checkpoint.
         stopped_because: Why training ended before the last epoch, or None.
         validation: The ``last`` and the ``best`` validation, or None without validation.
@@ -98,6 +100,7 @@ class Result:
     model_file: str | None = None
     rows: dict[str, int] = field(default_factory=dict)
     checkpoint: str | None = None
+    version: int | None = None
     resume: str | None = None
     stopped_because: str | None = None
     validation: Validations | None = None
@@ -121,6 +124,7 @@ class Result:
         self.time_breakdown = run["time_breakdown"]
         self.metrics = dict(run["test_metrics"])
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
+        self.version = run["follow"]["version"] if run["follow"] else self.version
         validation = run["validation"]
         if validation["last"] is not None:
             self.validation = {"last": validation["last"], "best": validation["best"]}
@@ -129,6 +133,16 @@ class Result:
             self.device = "; ".join(sorted(devices))  # a name may contain commas
         self.staleness = {key: run["staleness"][key] for key in ("mean", "max", "versions_mean")}
         self.exit_code = 0 if self.status in ("done", "stopped") else run["exit_code"] or 1
+
+    def describe_version(self, checkpoint: Checkpoint) -> None:
+        """Make this result that of a follow run's version, without any steps that came after it."""
+        version, saved = checkpoint.version, checkpoint.manifest.run
+        assert version is not None
+        assert saved is not None
+        self.version, self.checkpoint = version.number, str(checkpoint.directory)
+        self.steps, self.examples = saved.progress.steps, saved.progress.examples
+        self.loss, self.metrics = saved.progress.last_epoch.mean_loss, dict(version.score)
+        self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
 
     def raise_if_stopped(self) -> None:
         """Raise an error if the run was stopped before it finished.

@@ -184,6 +184,8 @@ class RunSpec(FrozenModel):
         pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
             seconds. Otherwise it trains on, and is withdrawn after ``recovery_timeout``.
         resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
+        follows: True if the epochs are only a first fit, after which the run learns each file that its
+            driver names, until it is stopped.
         recipe: The workers' configuration; the scheduler and the shards do not read it.
     """
 
@@ -217,6 +219,7 @@ class RunSpec(FrozenModel):
     tenure: Attempt = 0
     pause_timeout: Annotated[float, Field(gt=0)] | None = None
     resumed: bool = False
+    follows: bool = False
     recipe: dict[str, object] = Field(default_factory=dict)
 
     @model_validator(mode="after")
@@ -232,6 +235,13 @@ class RunSpec(FrozenModel):
             self.table.consistency != "asp" or not has_optimizer or self.pretraining
         ):
             raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
+        is_plain = self.mode == "gradient" and not self.uses_solver and not self.runs_script
+        if self.follows and (
+            self.table.consistency != "bsp" or not is_plain or self.early_stopping.max_seconds
+        ):
+            raise ValueError(
+                'a follow run requires BSP in the mode "gradient", without a solver or a time limit'
+            )
         return self
 
     @property
@@ -322,11 +332,16 @@ class RunSpec(FrozenModel):
 
 
 class Phase(Enum):
-    """The phase of a run. In `SOLVE`, the driver's solver computes the weights for the next step."""
+    """The phase of a run.
+
+    In `SOLVE`, the driver's solver computes the weights for the next step. In `WAIT`, a follow run
+    waits for its next file.
+    """
 
     INITIALIZE = "initialize"
     TRAIN = "train"
     SOLVE = "solve"
     VALIDATE = "validate"
     EVALUATE = "evaluate"
+    WAIT = "wait"
     FINISHED = "finished"

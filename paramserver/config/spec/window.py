@@ -18,6 +18,7 @@ class Window(NamedTuple):
         stride: Examples per step.
         microbatches: Microbatches per step.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
+        data: In a follow run, the fingerprint of the epoch's file. None means the run's own data.
     """
 
     step: int
@@ -27,6 +28,7 @@ class Window(NamedTuple):
     stride: int
     microbatches: int
     learning_rate: float | None = None
+    data: str | None = None
 
     @property
     def end(self) -> int:

@@ -3,7 +3,7 @@
 Every line has ``time`` (Unix seconds), ``kind``, and the status of the run when the driver received
 the event: ``attempt``, ``step``, ``epoch`` (completed epochs), ``examples``, ``metrics`` (training),
 ``learning_rate``, ``staleness`` (mean, in steps), ``samples_per_second`` and ``workers`` (a count).
-An event's own fields are added, and take precedence:
+A follow run adds its ``version``. An event's own fields are added, and take precedence:
 
 - Journal events: see `paramserver.scheduler.run_document.JournalEvent`.
 - ``gap``: ``missed``, the number of journal events that the driver was too slow to read.
@@ -102,6 +102,7 @@ class EventLog:
             "staleness": run["staleness"]["mean"] if run else 0.0,
             "samples_per_second": run.get("samples_per_second", 0.0),
             "workers": len(run.get("workers", ())),
+            **({"version": run["follow"]["version"]} if run.get("follow") else {}),
             **event,
         }
         try:

@@ -23,6 +23,7 @@ from paramserver.base import (
     ROW_REPORT_INTERVAL,
     Clock,
     PeerId,
+    pluralize,
 )
 from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, MemberInfo
 from paramserver.cluster.messages import (
@@ -170,6 +171,13 @@ class HealthMonitor:
             if error is not None:
                 text = f"run {run['run']}: its last checkpoint failed: {error}"
                 problems.append(_problem("checkpoint_failed", text))
+            if (follow := run["follow"]) and follow["error"]:
+                text = f"run {run['run']}: no new version until this is fixed: {follow['error']}"
+                problems.append(_problem("follow_stalled", text))
+            if follow and follow["quarantined"]:
+                files, last = pluralize(follow["quarantined"], "file"), follow["last_quarantined"]
+                text = f"run {run['run']}: {files} quarantined, most recently {last}"
+                problems.append(_problem("bad_input", text))
         checkpoints = {key[0]: checkpoint for key, checkpoint in self._checkpoints.items()}
         self.own = PeerHealth(
             self.unreachable(),

@@ -112,10 +112,13 @@ class Evaluations:
         self.started_at = now
         self.current = Evaluation.create(self.passes, split, examples)
 
-    def task_for(self, worker: Worker, step: int | None, ranges: RangeAssigner) -> Evaluate | None:
+    def task_for(
+        self, worker: Worker, step: int | None, ranges: RangeAssigner, data: str | None = None
+    ) -> Evaluate | None:
         """Assign `worker` a range of examples to evaluate with the weights of `step`.
 
         The result is the worker's task, or None if all ranges are assigned to other workers.
+        For `data`, see `Window.data`.
         """
         current, assignment = self.current, worker.assignment
         assert current is not None
@@ -125,7 +128,7 @@ class Evaluations:
                 return None
             assignment = worker.assignment = ranges.grant(current.number, span, evaluate=True)
         start, stop = assignment.span.start, assignment.span.stop
-        return Evaluate(assignment.number, start, stop, step, current.split, current.number)
+        return Evaluate(assignment.number, start, stop, step, current.split, current.number, data)
 
     def record(self, worker: Worker, number: int, sums: MetricSums) -> bool:
         """Record the result of assignment `number`; return False if it is stale or a duplicate.

@@ -169,10 +169,10 @@ def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
         return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
         return Finished(run.status, run.error)
-    if run.phase is Phase.SOLVE or not workers.is_eligible(worker):
+    if run.phase in (Phase.SOLVE, Phase.WAIT) or not workers.is_eligible(worker):
         return None
     if run.phase is not Phase.INITIALIZE:
-        return run.evaluations.task_for(worker, run.final_step, run.ranges)
+        return run.evaluations.task_for(worker, run.final_step, run.ranges, run.step.data)
     # One worker initializes the weights, unless the driver restores them.
     if run.spec.resumed or run.initializer not in (None, worker.id):
         return None
@@ -194,7 +194,7 @@ def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
     postpone_calibration(worker, now)  # in case this one fails
     # Not the window's own first step, which may be the short one at the end of an epoch.
     window = run.step.assignments[-1].window
-    return Calibrate(window._replace(start=0, stop=min(window.stride, run.spec.examples)))
+    return Calibrate(window._replace(start=0, stop=min(window.stride, run.step.examples)))
 
 
 def _task_timeout(run: Run) -> float:

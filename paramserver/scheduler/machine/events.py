@@ -1,6 +1,6 @@
 """Input events of a run: requests from peers, and the scheduler's own observations.
 
-The internal events use message kinds 176 to 191. Every event is a wire message, so it can be
+The internal events use message kinds 176 to 187. Every event is a wire message, so it can be
 replicated and replayed.
 """
 
@@ -10,7 +10,9 @@ from paramserver.rpc import message
 from paramserver.scheduler.messages import (
     BestModelSaved,
     CheckpointDone,
+    FeedStatus,
     Heartbeat,
+    LearnFile,
     Leave,
     Report,
     RequestCheckpoint,
@@ -112,6 +114,8 @@ ControlRequest = (
     | SetLearningRate
     | SetWorkerEnabled
     | SolverStepDone
+    | LearnFile
+    | FeedStatus
 )
 """The requests of a run's driver and operators, which are passed to the run unchanged."""
 

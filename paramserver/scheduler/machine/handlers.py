@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
-from paramserver.base import PeerId
+from paramserver.base import PeerId, stable_name
 from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, Rejected, ShardFull, TryAgain, UserError
-from paramserver.scheduler.machine import assignment, controls, review, scripts
+from paramserver.scheduler.machine import assignment, controls, follow, review, scripts
 from paramserver.scheduler.machine.events import (
     CutOff,
     Disconnected,
@@ -34,7 +34,9 @@ from paramserver.scheduler.messages import (
     BestModelSaved,
     CheckpointDone,
     CheckpointRequested,
+    FeedStatus,
     Heartbeat,
+    LearnFile,
     Leave,
     Report,
     RequestCheckpoint,
@@ -147,6 +149,15 @@ def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
         case ResumeRun():
             if run.phase is Phase.INITIALIZE:
                 run.restore(event.state, event.updates, now)
+        case LearnFile():
+            follow.learn_file(run, event, now)
+        case FeedStatus():
+            follow.record_status(run, event, now)
+        case RequestCheckpoint() if run.follow is not None:
+            raise Rejected(
+                f"run {run.spec.name} commits a checkpoint after each file, and no others: "
+                "`paramserver runs versions` lists them"
+            )
         case RequestCheckpoint():
             run.revision += 1
             return CheckpointRequested(run.checkpoints.request())
@@ -309,14 +320,29 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     if report.replica is not None:
         scripts.record(run, worker, report.replica, now)
     if report.non_finite_error is not None:
-        error = run.workers.record_non_finite(worker, report.non_finite_error, run.statistics, now)
-        run.evict(worker.id, f"quarantined: {report.non_finite_error}", now, ban=True)
-        if error is not None:
-            run.fail(error, ParamserverError.exit_code, now)
+        _record_non_finite(run, worker, report.non_finite_error, now)
     if report.full_shard is not None:
         run.fail(report.full_shard, ShardFull.exit_code, now)
     if report.fatal_error is not None:
         _evict_failed(run, worker.id, report.fatal_error, now)
+
+
+def _record_non_finite(run: Run, worker: Worker, reason: str, now: float) -> None:
+    """Evict a worker whose result was NaN or infinite, and fail the run if it has diverged.
+
+    A follow run outlives a bad file, and needs its workers afterwards. It therefore bans a worker only
+    for a second such result that no other worker has confirmed.
+    """
+    is_repeated = any(name == stable_name(worker.id.name) for *_, name, _ in run.workers.non_finite)
+    error = run.workers.record_non_finite(worker, reason, run.statistics, now)
+    if run.follow is not None and error is not None:
+        run.fail(
+            f"training on it diverged: {worker.id.name}: {reason}", ParamserverError.exit_code, now
+        )
+        return
+    run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
+    if error is not None:
+        run.fail(error, ParamserverError.exit_code, now)
 
 
 def _record_steps(

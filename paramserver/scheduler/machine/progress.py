@@ -19,11 +19,12 @@ from paramserver.config import MAX_EXAMPLES, RateValue, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
 from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.state.early_stopping import ValidationHistory
+from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.records import MetricSums
 from paramserver.scheduler.state.serialization import dumps, loads
 from paramserver.scheduler.state.statistics import Totals
 
-FORMAT = 7
+FORMAT = 8
 """Format version of `SavedProgress`. Increase it when a field changes its name or meaning."""
 
 Examples = Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
@@ -64,6 +65,7 @@ class SavedProgress(Totals):
         solver_ended: Whether the solver has converged or used up its passes.
         seconds: Training time so far.
         kinds: Kinds of device that have worked on the run.
+        follow: The state of a follow run after its first fit.
     """
 
     format: Annotated[int, AfterValidator(_check_format)]
@@ -83,6 +85,7 @@ class SavedProgress(Totals):
     solver_ended: bool
     seconds: Annotated[float, Field(ge=0)]
     kinds: list[str]
+    follow: FollowState | None
 
     @model_validator(mode="after")
     def _check(self) -> SavedProgress:

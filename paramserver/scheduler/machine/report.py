@@ -13,6 +13,7 @@ from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import BestWeights, Directive
 from paramserver.scheduler.run_document import (
     CheckpointDocument,
+    FollowDocument,
     JournalEvent,
     RunDocument,
 )
@@ -46,7 +47,7 @@ def build_directive(run: Run, now: float) -> Directive:
         attempt=run.spec.attempt,
         initializing=run.phase is Phase.INITIALIZE,
         save_best=BestWeights(pass_id, run.final_step, last) if pass_id and last else None,
-        checkpoint=max(requested, saved + 1) if is_training else None,
+        checkpoint=max(requested, saved + 1) if is_training and run.follow is None else None,
         checkpoint_requested=requested > saved,
         finished=run.finished,
         state=describe(run, now),
@@ -81,13 +82,13 @@ def describe(run: Run, now: float) -> RunDocument:
         "exit_code": run.exit_code,
         "consistency": run.spec.table.consistency,
         "epochs": statistics.epochs_done,
-        "total_epochs": statistics.total_epochs,
+        "total_epochs": statistics.total_epochs if run.follow is None else 0,
         "pretraining": layer.name if layer is not None else None,
         "step": run.step.number,
         "final_step": run.final_step,
         "steps": statistics.steps,
         "examples": statistics.examples,
-        "total_examples": statistics.total_examples,
+        "total_examples": statistics.total_examples if run.follow is None else 0,
         "examples_per_epoch": statistics.examples_per_epoch,
         "repeated_examples": statistics.repeated_examples,
         "learning_rate": statistics.learning_rate,
@@ -137,6 +138,21 @@ def describe(run: Run, now: float) -> RunDocument:
         "left": [name for name, reason in evicted.items() if reason == GRACEFUL_EXIT],
         "disabled": sorted(run.workers.disabled),
         "deferred": sorted(peer.name for peer in run.replicas.deferred),
+        "follow": _describe_follow(run),
+    }
+
+
+def _describe_follow(run: Run) -> FollowDocument | None:
+    if (follow := run.follow) is None:
+        return None
+    return {
+        "version": follow.version,
+        "files": follow.files,
+        "file": run.step.file.name if run.step.file is not None else None,
+        "scores": list(follow.scores),
+        "quarantined": follow.quarantined,
+        "last_quarantined": follow.last_quarantined,
+        "error": follow.error,
     }
 
 

@@ -27,8 +27,9 @@ from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue
 from paramserver.scheduler.machine.progress import FORMAT, SavedProgress
-from paramserver.scheduler.messages import SnapshotAt
+from paramserver.scheduler.messages import DataFile, SnapshotAt
 from paramserver.scheduler.state.early_stopping import EarlyStopping, divergence
+from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
@@ -78,6 +79,7 @@ class Run:
         stop_reason: Why the user stopped the run.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
         snapshot: In BSP, the result of `progress` that was saved for the last checkpoint request.
+        follow: The state of a follow run after its first fit.
     """
 
     spec: Spec
@@ -112,6 +114,7 @@ class Run:
     stop_reason: str | None = None
     snapshot_step: int | None = None
     snapshot: dict[str, Any] | None = None
+    follow: FollowState | None = None
 
     def __init__(self, spec: RunSpec, now: float) -> None:
         self.spec, self.batch_size = spec, spec.batch_size
@@ -229,7 +232,7 @@ class Run:
 
     def close_steps(self, now: float, count: int = 1) -> None:
         """Record the oldest `count` unfinished BSP steps as done; the shards have committed them."""
-        epochs = self.statistics.epochs_done
+        epochs, file = self.statistics.epochs_done, self.step.file
         self.step.close(self.statistics, self.journal, now, count)
         self.early_stopping.check_time_limit(self.statistics.seconds(now))
         self.revision += 1
@@ -241,6 +244,9 @@ class Run:
         if self.spec.uses_solver:
             self.phase = Phase.SOLVE
             self.reschedule()
+        elif self.follow is not None and file is not None and self.step.file is None:
+            self.follow.files, self.follow.examples = self.follow.files + 1, file.examples
+            self._wait_for_file(now)
         else:
             self._after_update(self.statistics.epochs_done > epochs, now)
 
@@ -325,7 +331,7 @@ class Run:
         if self.spec.runs_script:  # the script decides when it ends
             self.reschedule()
             return
-        complete = self._is_complete and not self.spec.uses_solver
+        complete = self._is_complete and not self.spec.uses_solver and self.follow is None
         if complete or self.solver_ended or self.stopped_because is not None:
             self._end_training(now)
         elif self.in_bsp:
@@ -357,7 +363,33 @@ class Run:
                 self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
                 self._evaluate("test", now)
             else:
-                self.finish("done", now)
+                self._complete(now)
+
+    def _complete(self, now: float) -> None:
+        """End a run that has trained and tested. In a follow run, that was only the first fit."""
+        if not self.spec.follows:
+            self.finish("done", now)
+            return
+        self.follow, self.early_stopping = FollowState(), EarlyStopping(self.spec)
+        self._wait_for_file(now)
+
+    # The files of a follow run
+
+    def _wait_for_file(self, now: float) -> None:
+        """Hold the run and its training clock, so that the driver can commit a version."""
+        self.phase, self.statistics.ended = Phase.WAIT, now
+        self.reschedule()
+
+    def start_file(self, file: DataFile, now: float) -> None:
+        """Score a file with the current weights. The run then trains on it."""
+        self.step.file = file
+        self._evaluate("test", now)
+
+    def _train_on_file(self, now: float) -> None:
+        assert self.statistics.ended is not None
+        self.statistics.exclude_time(self.statistics.ended, now)
+        self.statistics.ended = None
+        self._continue_training(now)
 
     # Evaluation
 
@@ -366,6 +398,8 @@ class Run:
         validating = split == "validation"
         self.phase = Phase.VALIDATE if validating else Phase.EVALUATE
         examples = self.spec.validation_examples if validating else self.spec.test_examples
+        if self.step.file is not None:
+            examples = self.step.file.examples
         self.evaluations.start(split, examples, now)
         self.reschedule()
 
@@ -376,10 +410,12 @@ class Run:
         self.revision += 1
         evaluation = self.evaluations.current
         assert evaluation is not None
-        if evaluation.remaining:
+        if evaluation.remaining or (self.finished and self.spec.follows):
             return
         total, epochs = evaluation.total(), self.statistics.epochs_done
-        if not math.isfinite(total.loss):
+        if not math.isfinite(total.loss) and self.follow is not None:
+            self.fail(f"the model's loss on it is {total.loss}", ParamserverError.exit_code, now)
+        elif not math.isfinite(total.loss):
             what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
             pretraining = 0 < epochs <= self.spec.pretraining_epochs
             rate = learning_rate_setting(self.spec, pretraining=pretraining)
@@ -389,7 +425,12 @@ class Run:
             self._record_validation(evaluation.number, total, now)
         else:
             self.statistics.test = total
-            self.finish("stopped" if self.stop_reason is not None else "done", now)
+            if self.stop_reason is not None:
+                self.finish("stopped", now)
+            elif self.follow is not None:
+                self._train_on_file(now)
+            else:
+                self._complete(now)
 
     def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
         """Record a validation; if it is the best so far, wait for the driver to save the model."""
@@ -447,7 +488,12 @@ class Run:
             return
         self.stop_reason = reason
         self.revision += 1
-        if self.phase is Phase.INITIALIZE or not self.workers.enabled_count:
+        # An unfinished file is learned again from its start, so its steps are not worth waiting for.
+        if (
+            self.phase is Phase.INITIALIZE
+            or self.follow is not None
+            or not self.workers.enabled_count
+        ):
             self.finish("stopped", now)
         self._end_if_drained(now)
 
@@ -484,6 +530,7 @@ class Run:
             solver_ended=self.solver_ended,
             seconds=self.seconds(now),
             kinds=sorted(self.kinds),
+            follow=self.follow,
         ).to_dict()
 
     def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
@@ -527,7 +574,10 @@ class Run:
             self.workers.disable(name, now)
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
-        if unvalidated and not self.spec.uses_solver and self._should_validate:
+        self.follow = saved.follow
+        if self.follow is not None:
+            self._wait_for_file(now)
+        elif unvalidated and not self.spec.uses_solver and self._should_validate:
             self._evaluate("validation", now)
         else:
             self._continue_training(now)

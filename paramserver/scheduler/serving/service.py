@@ -23,6 +23,7 @@ from paramserver.base import (
 )
 from paramserver.cluster import MapView, Member, has_exited
 from paramserver.cluster.messages import Probe
+from paramserver.config import Phase
 from paramserver.errors import Evicted, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import (
     ConnectionPool,
@@ -486,7 +487,8 @@ class SchedulerService:
     def _needs_driver(self) -> bool:
         """Return True if the run cannot go on until its driver has received a directive."""
         run = self.run
-        return run.finished or run.evaluations.pending_best is not None or self._driver_lags()
+        holds = run.phase in (Phase.WAIT, Phase.FINISHED)
+        return holds or run.evaluations.pending_best is not None or self._driver_lags()
 
     def _driver_lags(self) -> bool:
         """Return True if the next report could displace epochs that the driver has not seen."""

@@ -23,6 +23,7 @@ from paramserver.scheduler.run_document import (
     Metrics,
     Notice,
     ValidationEnd,
+    VersionEvent,
     WorkerEventKind,
 )
 
@@ -66,7 +67,7 @@ class Journal:
     last_seq: int = 0
     epochs: Recent[EpochEnd] = field(default_factory=_bounded)
     validations: Recent[ValidationEnd] = field(default_factory=_bounded)
-    checkpoints: Recent[CheckpointEvent] = field(default_factory=_bounded)
+    checkpoints: Recent[CheckpointEvent | VersionEvent] = field(default_factory=_bounded)
     notices: Recent[Notice] = field(default_factory=_bounded)
 
     def stamp(self, now: float) -> JournalEntry:

@@ -44,6 +44,7 @@ from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, Outco
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import set_best_aside
+from paramserver.training.driver.follower import Follower, Rewound
 from paramserver.training.driver.ownership import (
     can_adopt,
     read_submitted,
@@ -105,6 +106,7 @@ class Driver:
         self._unreachable = self._warned_unreachable = self._warned_idle = False
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
+        self._follower: Follower | None = None
         self._saver: RunSaver | None = None
         self._commit: asyncio.Task[None] | None = None  # of the latest state of a script
         self._committing = asyncio.Lock()
@@ -123,7 +125,9 @@ class Driver:
             min_shards=last.min_shards,
         )
         spec = spec.model_copy(update={"attempt": max(spec.attempt, last.attempt + 1)})
-        return Driver(plan, spec, self._peer, self.output, self._listener, self._poll_peers)
+        driver = Driver(plan, spec, self._peer, self.output, self._listener, self._poll_peers)
+        driver._stop_reason = self._stop_reason
+        return driver
 
     def require_peers(self, *, workers: int, shards: int) -> None:
         """Set how many workers and shards the attempt waits for before it starts."""
@@ -216,6 +220,7 @@ class Driver:
             SlicesLost: All replicas of some slice, or of a script's state, are gone.
             TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
             UserError: Another driver owns the run, or the cluster rejected its specification.
+            Rewound: A follow run needs another attempt, from its newest version.
         """
         result.approximation = self._spec.approximation
         await self._submit()
@@ -225,8 +230,13 @@ class Driver:
             self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
             kind = ScriptSaver if self._spec.runs_script else RunSaver
             saver = self._saver = kind(self.plan, self._spec, self._peer, self.output, self._solver)
+            if self._spec.follows:
+                self._follower = Follower(
+                    self.plan, self._spec, self._peer, self.output, saver, self._fetch_test_payloads
+                )
             async with asyncio.TaskGroup() as group:
                 serving = group.create_task(self._serve_blobs())
+                feeding = group.create_task(self._follower.run()) if self._follower else None
                 try:
                     state = await self._follow(result, saver, group)
                 except (SlicesLost, TryAgain):
@@ -235,11 +245,16 @@ class Driver:
                     result.update(state := saver.ending)
                     self._listener(state)
                 serving.cancel()
+                if self._follower is not None and feeding is not None:
+                    async with self._follower.committing:
+                        feeding.cancel()
                 if self._solving is not None:
                     await self._finish_solver(self._solving, result)
             async with self._committing:
                 await self._finish(result, state, saver)
         except BaseExceptionGroup as errors:
+            if self._follower is not None and errors.subgroup((Rewound, SlicesLost)):
+                await self._follower.settle()
             raise root_cause(errors) from errors
         finally:
             self._saver = None
@@ -253,7 +268,7 @@ class Driver:
     async def _serve_blobs(self) -> None:
         """Serve the task's blobs, if it has any, until cancelled."""
         peer, spec = self._peer, self._spec
-        if blobs := self.plan.task.blobs():
+        if (blobs := self.plan.task.blobs()) or spec.follows:
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
             await server.run(peer.handlers)
 
@@ -264,7 +279,9 @@ class Driver:
         if self._solver is not None:
             result.objective, result.loss, reason = self._solver.outcome
             result.stopped_because = result.stopped_because or reason
-        if result.steps and result.status != "failed":
+        if self._follower is not None and self._follower.newest is not None:
+            await saver.export_version(result)
+        elif result.steps and result.status != "failed":
             await self._add_test_report(result)
             await self._detect_lost_slices(lambda: saver.save_final(result, self._final_timeout))
         elif result.exit_code == ParamserverError.exit_code:  # training diverged
@@ -317,11 +334,15 @@ class Driver:
         if result.test_loss is None:
             return
         try:
-            starts = range(0, self._spec.test_examples, EVAL_RANGE_SIZE)
-            payloads = [await self._fetch_test_payload(start) for start in starts]
+            payloads = await self._fetch_test_payloads(self._spec.test_examples)
             result.metrics |= self.plan.task.test_report(payloads)
         except (ParamserverError, ArithmeticError) as error:
             log.warning("could not compute detailed test metrics: %s", error)
+
+    async def _fetch_test_payloads(self, examples: int) -> list[bytes]:
+        """Download the workers' statistics of the last test pass, which had this many examples."""
+        starts = range(0, examples, EVAL_RANGE_SIZE)
+        return [await self._fetch_test_payload(start) for start in starts]
 
     async def _fetch_test_payload(self, start: int) -> bytes:
         """Download a worker's statistics for the range of test examples that begins at ``start``."""
@@ -464,6 +485,8 @@ class Driver:
             if self._solver is not None and self._solving is None:
                 self._solving = group.create_task(self._detect_lost_slices(self._solver.run))
             revision = directive.revision
+            if self._follower is not None:
+                await self._follower.observe(directive.state)
             result.update(directive.state)
             self._listener(directive.state)
             self._warn_about_workers(directive.state)

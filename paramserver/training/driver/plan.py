@@ -22,6 +22,7 @@ from paramserver.checkpoint import (
 )
 from paramserver.config import RunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
+from paramserver.training.feed import Feed
 from paramserver.training.task import Task
 
 T = TypeVar("T", bound=Task, covariant=True)
@@ -98,6 +99,7 @@ class Plan(Generic[T]):
         export_state: For a script, a blocking function that reads a state file and writes a model file.
         keep_versions: Number of newest versions to retain.
         keep_days: Number of earlier days whose last version is retained.
+        feed: The files that a follow run learns after its first fit.
     """
 
     task: T
@@ -119,6 +121,7 @@ class Plan(Generic[T]):
     export_state: Callable[[Path, Path], None] | None = None
     keep_versions: int = 30
     keep_days: int = 7
+    feed: Feed | None = None
 
     @property
     def retention(self) -> Retention:

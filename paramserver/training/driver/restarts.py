@@ -8,6 +8,7 @@ from collections.abc import Callable
 from paramserver.base import echo
 from paramserver.errors import BadCheckpoint, SlicesLost
 from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.follower import Rewound
 from paramserver.training.result import Result
 
 
@@ -24,6 +25,7 @@ async def drive(
         on_driver: Called with the driver of each attempt before it starts.
         restarts: Maximum number of additional attempts. A script needs one whenever its only worker
             dies, so only its attempts since the last one that has committed a checkpoint count.
+            The same holds for a follow run, which never ends. Its rollbacks are not restarts.
 
     Returns:
         ``result``.
@@ -42,8 +44,14 @@ async def drive(
         newest = log and log.newest
         try:
             return await driver.run(result)
+        except Rewound:
+            driver = driver.next_attempt(
+                await loop.run_in_executor(None, driver.plan.latest_resume)
+            )
+            continue
         except SlicesLost as error:
-            if restarts and driver.plan.script and log and log.newest != newest:
+            renews = driver.plan.script or driver.spec.follows
+            if restarts and renews and log and log.newest != newest:
                 limit = result.restarts + 1 + restarts
             if driver.stopping or result.restarts >= limit:
                 raise SlicesLost(f"{error}; {_advice(driver)}") from error

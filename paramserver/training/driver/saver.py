@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import json
 import logging
+import math
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -29,6 +30,7 @@ from paramserver.checkpoint import (
     Checkpointer,
     ModelExport,
     RunLog,
+    Version,
     open_log,
 )
 from paramserver.client import PulledTable, TableClient
@@ -99,6 +101,7 @@ class RunSaver:
         self._pins = itertools.count()
         self._saving: asyncio.Task[None] | None = None
         self._saved_at = self._loop.time()
+        self._uploaded_at = -math.inf
         self._transfers = 0  # the snapshots that were pinned
 
     def _scheduler(self) -> str:
@@ -176,14 +179,25 @@ class RunSaver:
                     return None, str(error)
             await self._peer.maps.wait_for_newer(revision, self._spec.timeout)
 
-    async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
+    async def save_version(self, version: Version) -> Checkpoint:
+        """Try once to commit a version of a follow run that holds; raises like `Checkpointer.save`."""
+        if self._saving is not None and not self._saving.done():  # a checkpoint of the first fit
+            await asyncio.wait({self._saving})
+        return await self._save(self._log, final=True, version=version)
+
+    async def _save(
+        self, run_log: RunLog, *, final: bool, version: Version | None = None
+    ) -> Checkpoint:
         """Try once to write a checkpoint. A ``final`` one is written even if the loss has exploded."""
 
         async def before_commit(checkpoint: Checkpoint) -> None:
             if not final:
                 await self._check_divergence(checkpoint)
-            if run_log is self._log and self._plan.upload is not None:
+            # Versions may be milliseconds apart, and each upload sends the whole log of events.
+            is_recent = self._loop.time() - self._uploaded_at < self._plan.checkpoint_interval
+            if run_log is self._log and self._plan.upload and not (version and is_recent):
                 await self._blocking(self._plan.upload)
+                self._uploaded_at = self._loop.time()
 
         with contextlib.ExitStack() as stack:
             stack.callback(self._unpin_best)
@@ -198,7 +212,7 @@ class RunSaver:
 
             keep = self._plan.retention
             return await self._checkpointer.save(
-                run_log, opaque_files, before_commit, keep=keep, training=not final
+                run_log, opaque_files, before_commit, keep=keep, training=not final, version=version
             )
 
     async def _pin_best(self) -> None:
@@ -414,6 +428,18 @@ class RunSaver:
                 warned = True
                 pause = POLL_INTERVAL if self._transfers > before else MIN_RETRY_DELAY
                 await self._peer.maps.wait_for_newer(revision, pause)
+
+    async def export_version(self, result: Result) -> None:
+        """Write the model of a follow run's newest intact version. The shards may be within a file."""
+        resume = await self._blocking(self._plan.latest_resume)
+        assert resume is not None
+        try:
+            await self._export(result, resume.checkpoint, final=False)
+        except BadCheckpoint:
+            resume = await self._blocking(resume.verified)
+            await self._export(result, resume.checkpoint, final=False)
+        if resume.checkpoint.version is not None:
+            result.describe_version(resume.checkpoint)
 
     async def save_fallback(self, result: Result) -> str | None:
         """Choose the model of a run that has diverged.

@@ -101,6 +101,7 @@ class BspTrainer(Trainer):
 
     async def calibrate(self, work: Calibrate) -> None:
         """Measure this worker's speed on a microbatch whose result is discarded."""
+        await self.thread.use_data(work.window.data)
         self._meter.reset()
         started, has_trained = self._now(), self._gradients.has_trained
         # A step that overlaps hides its push, so it waits for only one of its two transfers.
@@ -142,6 +143,9 @@ class BspTrainer(Trainer):
 
     async def _work_on(self, share: Share) -> StepEvent:
         """Take a burst of steps, or pull the current step's weights, or compute and push that step."""
+        if not self.thread.has_data(share.window.data):
+            await self._gradients.use_data(share.window)
+            return StepEvent.READY  # meanwhile, the plan may have moved on to yet another file
         step, overlapped = self._machine.step, None
         try:
             if self.error is None and (burst := self._bursts.begin()) is not None:

@@ -1,0 +1,68 @@
+"""Handles the requests with which the driver of a follow run feeds it. Each can be sent again.
+
+After its first fit, a follow run repeats three phases. In `Phase.WAIT`, no step is assigned, so the
+driver can commit a version. `LearnFile` starts `Phase.EVALUATE`, which scores the file as a test set.
+`Phase.TRAIN` then takes one epoch over the file.
+"""
+
+from __future__ import annotations
+
+from paramserver.base import pluralize
+from paramserver.config import Phase
+from paramserver.errors import NotReady
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.messages import FeedStatus, LearnFile, VersionDone
+from paramserver.scheduler.state.follow import MAX_SCORES, FollowState
+
+
+def learn_file(run: Run, request: LearnFile, now: float) -> None:
+    """Start on the next file. A repeated request is ignored, even if its file is finished by now."""
+    follow = _state(run, request.attempt)
+    if run.phase is Phase.WAIT and request.files == follow.files:
+        run.start_file(request.file, now)
+
+
+def record_status(run: Run, status: FeedStatus, now: float) -> None:
+    """Record the driver's newest version, and its problems with the files."""
+    follow, version = _state(run, status.attempt), status.version
+    follow.quarantined, follow.last_quarantined = status.quarantined, status.last_quarantined
+    follow.error = status.error
+    run.revision += 1
+    if version is None or version.number <= (follow.version or 0):
+        return
+    follow.version = version.number
+    run.checkpoints.record(run.checkpoints.number + 1, version.directory, None)
+    if version.file is not None:
+        follow.scores.append(
+            {
+                "version": version.number,
+                "file": version.file,
+                "examples": follow.examples,
+                "metrics": version.score,
+            }
+        )
+        del follow.scores[:-MAX_SCORES]
+    run.journal.checkpoints.append(
+        {
+            **run.journal.stamp(now),
+            "kind": "version",
+            "message": f"version {version.number}  {_describe(version, follow.examples)}",
+            "version": version.number,
+            "file": version.file,
+            "file_examples": follow.examples,
+            "metrics": version.score,
+        }
+    )
+
+
+def _state(run: Run, attempt: int) -> FollowState:
+    if run.follow is None or attempt != run.spec.attempt:
+        raise NotReady(f"attempt {attempt} of run {run.spec.name} is not following files")
+    return run.follow
+
+
+def _describe(version: VersionDone, examples: int) -> str:
+    if version.restored_from is not None:
+        return f"rolled back to version {version.restored_from}"
+    source = [version.file, pluralize(examples, "example")] if version.file else ["first fit"]
+    return "  ".join([*source, *(f"{name} {value:.4f}" for name, value in version.score.items())])

@@ -1,0 +1,249 @@
+"""Feeds a follow run its files after the first fit, and commits a version at the end of each.
+
+The invariant is that every checkpoint after the first fit lies between two files, and names the
+position of the last file that it has learned. The scheduler gets a file only once the previous one is
+committed, so no other record of progress is needed to learn each file exactly once.
+
+For example, version 8 has position 11, and the driver is killed during the file at position 12. The
+next driver restores version 8, which has no step of that file, and asks the feed for the file after 11.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from paramserver.base import POLL_INTERVAL, Backoff, Notifier, escape_controls
+from paramserver.checkpoint import MODEL_FILE, Checkpoint, Version, open_directory, parse_location
+from paramserver.client import SCHEDULER_UNAVAILABLE
+from paramserver.config import Phase, RunSpec
+from paramserver.errors import Moved, NonFinite, ParamserverError, Quarantined, TryAgain, UserError
+from paramserver.scheduler import RunDocument
+from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, VersionDone
+from paramserver.training.context import PeerContext
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.rollback import apply_rollback
+from paramserver.training.driver.saver import RunSaver
+from paramserver.training.feed import NewFile
+from paramserver.training.task import Task
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_TRANSIENT = (*SCHEDULER_UNAVAILABLE, Moved, TryAgain)
+
+
+class Rewound(Exception):
+    """Raised to end an attempt whose table is of no more use. The next loads the newest version."""
+
+
+class Follower:
+    """The part of one attempt's driver that follows files. It is idle during the first fit.
+
+    Args:
+        plan: The run, with its feed and its log.
+        spec: The attempt's specification.
+        peer: The driver's peer.
+        output: The run's directory.
+        saver: Writes the versions.
+        fetch_payloads: Returns the statistics of the last test pass, given its number of examples.
+
+    Attributes:
+        newest: The version that the attempt has last committed, or else restored.
+        committing: Held while the log of checkpoints changes. A graceful stop waits for it.
+    """
+
+    def __init__(
+        self,
+        plan: Plan[Task],
+        spec: RunSpec,
+        peer: PeerContext,
+        output: Path,
+        saver: RunSaver,
+        fetch_payloads: Callable[[int], Awaitable[list[bytes]]],
+    ) -> None:
+        if plan.feed is None or plan.log is None:
+            raise UserError(f"run {spec.name} follows files: resume it with `paramserver train`")
+        self._plan, self._feed, self._log = plan, plan.feed, plan.log
+        self._spec, self._peer, self._output = spec, peer, output
+        self._saver, self._fetch_payloads = saver, fetch_payloads
+        start = plan.resume.checkpoint if plan.resume is not None else None
+        self.newest = start if start is not None and start.version is not None else None
+        self.committing = asyncio.Lock()
+        self._known = plan.log.newest  # the last commit that the table is known to reflect
+        self._state: RunDocument | None = None
+        self._changes = Notifier()
+        self._file: NewFile | None = None
+        self._quarantined: tuple[int, str | None] = 0, None
+        self._reported: FeedStatus | None = None
+        self._call: asyncio.Future[Any] | None = None
+
+    async def observe(self, state: RunDocument) -> None:
+        """Take note of the run's state.
+
+        Raises:
+            Rewound: Training has diverged on a file, which is now quarantined.
+        """
+        self._state = state
+        self._changes.notify()
+        if state["exit_code"] == ParamserverError.exit_code and self._file is not None:
+            await self._quarantine(self._file, str(state["error"]))
+
+    async def run(self) -> None:
+        """Learn one file after another, until cancelled.
+
+        Raises:
+            Rewound: The run was rolled back, or a file has made its table overflow.
+            LockLost: Another driver has taken over.
+        """
+        files, score = await self._wait_until_learned(0)
+        if self.newest is None:
+            await self._commit(Version(position=self._feed.start, score=score))
+        else:
+            await self._take_over(self.newest)
+        while True:
+            file = self._file = await self._wait_for_file()
+            data = DataFile(escape_controls(file.name), file.fingerprint, file.examples)
+            await self._send(LearnFile(self._spec.name, self._spec.attempt, files, data))
+            files, score = await self._wait_until_learned(files + 1)
+            score |= await self._score(file)
+            try:
+                await self._commit(Version(file=file.name, position=file.position, score=score))
+            except (NonFinite, Quarantined) as error:
+                await self._quarantine(file, str(error))
+            self._file = None
+
+    async def settle(self) -> None:
+        """Wait for the blocking call that a cancelled `run` has left behind.
+
+        Otherwise the next attempt could choose its version just before a rollback commits another.
+        """
+        if self._call is not None:
+            await asyncio.gather(self._call, return_exceptions=True)
+
+    async def _take_over(self, start: Checkpoint) -> None:
+        """Fence earlier writers, and check that ``start`` was not rolled back since it was chosen."""
+        if self._plan.upload is not None:  # the old result there would make the run seem stopped
+            await self._retry(partial(self._blocking, self._plan.upload))
+        _, head = await self._retry(partial(self._blocking, self._log.take_over))
+        last, own = head and head.version, start.version
+        if last and own and last.restored_from and last.number > own.number and not start.is_named:
+            raise TryAgain(
+                f"run {self._spec.name} was rolled back while it started: resume it again"
+            )
+
+    async def _wait_until_learned(self, files: int) -> tuple[int, dict[str, float]]:
+        """Wait until the run holds after at least ``files`` files; return their number and its score."""
+        while True:  # the driver cancels this wait if the run ends or is unreachable
+            state = self._state
+            follow = state["follow"] if state and state["phase"] == Phase.WAIT.value else None
+            if state and follow and follow["files"] >= files:
+                return follow["files"], dict(state["test_metrics"])
+            await self._changes.until(partial(self._differs_from, state), self._spec.timeout)
+
+    def _differs_from(self, state: RunDocument | None) -> bool:
+        return self._state is not state
+
+    async def _wait_for_file(self) -> NewFile:
+        await self._report()
+        while True:
+            file = await self._retry(self._poll)
+            await self._report()
+            if file is not None:
+                return file
+            await asyncio.sleep(self._feed.poll_interval)
+
+    async def _poll(self) -> NewFile | None:
+        """Return the next file, if there is one; raise `Rewound` after a requested rollback."""
+        assert self.newest is not None
+        assert self.newest.version is not None
+        async with self.committing:
+            refusal = await self._blocking(
+                apply_rollback, self._log, self._feed.rewind, self._delete_model
+            )
+        if refusal is not None:
+            log.warning("rollback refused: %s", refusal)
+        # The log decides, because an earlier try may have failed after it committed the rollback.
+        if self._log.newest is not self._known:
+            raise Rewound
+        file = await self._blocking(self._feed.next_file, self.newest.version.position)
+        self._quarantined = await self._blocking(self._feed.quarantined)
+        return file
+
+    def _delete_model(self, _: Checkpoint) -> None:
+        """Delete the model file of an earlier stop, because it may have learned what is undone."""
+        run = parse_location(self._plan.url) if self._plan.url else self._output
+        open_directory(run).delete([MODEL_FILE])
+
+    async def _score(self, file: NewFile) -> dict[str, float]:
+        """Return the feed's detailed metrics of a file; a failure only logs a warning."""
+        payloads = await self._retry(partial(self._fetch_payloads, file.examples))
+        try:
+            score = await self._blocking(self._feed.score, file, payloads)
+        except (ParamserverError, ArithmeticError) as error:
+            log.warning("could not compute the detailed score of %s: %s", file.name, error)
+            return {}
+        return {name: float(value) for name, value in score.items() if math.isfinite(value)}
+
+    async def _commit(self, version: Version) -> None:
+        async def commit() -> None:
+            async with self.committing:
+                self.newest = await self._saver.save_version(version)
+                self._known = self._log.newest
+
+        await self._retry(commit)
+
+    async def _quarantine(self, file: NewFile, reason: str) -> None:
+        await self._blocking(self._feed.quarantine, file, reason)
+        raise Rewound
+
+    async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Await ``work`` until it succeeds, and report a repeated failure as a problem of health.
+
+        A follow run outlasts an outage of its files or its output, and loses nothing by waiting. If the
+        cluster is what fails, the driver cancels this call after ``recovery_timeout``.
+        """
+        backoff, failures = Backoff(POLL_INTERVAL, self._spec.timeout), 0
+        while True:
+            try:
+                return await work()
+            except _TRANSIENT as error:
+                failures += 1  # one failure is normal in a failover
+                if failures == 2:
+                    log.warning("%s; retrying", error)
+                if failures >= 2:
+                    await self._report(str(error))
+            await backoff.sleep()
+
+    async def _report(self, error: str | None = None) -> None:
+        """Tell the scheduler the newest version and the feed's problems, if they have changed."""
+        done = None
+        if self.newest is not None and (version := self.newest.version) is not None:
+            name, path = version.file and escape_controls(version.file), self.newest.directory
+            done = VersionDone(
+                version.number, name, version.score, version.restored_from, str(path.absolute())
+            )
+        status = FeedStatus(self._spec.name, self._spec.attempt, done, *self._quarantined, error)
+        if status != self._reported:
+            await self._send(status)
+            self._reported = status
+
+    async def _send(self, message: LearnFile | FeedStatus) -> None:
+        """Send a request to the scheduler, through failovers. The driver bounds the wait."""
+        peer, spec, backoff = self._peer, self._spec, Backoff()
+        while True:
+            try:
+                await peer.pool.request(peer.runs.address(spec.name), message, timeout=spec.timeout)
+                return
+            except SCHEDULER_UNAVAILABLE:
+                await backoff.sleep()
+
+    async def _blocking(self, function: Callable[..., T], *arguments: object) -> T:
+        call = self._call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+        return await asyncio.shield(call)
