@@ -250,10 +250,10 @@ def _print_result(result: Result) -> None:
         loss = f", training loss {result.loss:.4f}" if result.loss is not None else ""
         if result.objective is not None:
             loss = f", objective {result.objective:.8g}"
-        print(
-            f"{result.status} after {pluralize(result.epochs, 'epoch')}, "
-            f"{pluralize(result.steps, 'step')}{loss}"
-        )
+        when = f"after {pluralize(result.epochs, 'epoch')},"
+        if result.version is not None:
+            when = f"at version {result.version}, after"
+        print(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
         workers = len(result.time_breakdown["workers"]) if result.time_breakdown else 0
         where = f" on {pluralize(workers, 'worker')}" if workers else ""
         device = f" ({result.device})" if result.device is not None else ""

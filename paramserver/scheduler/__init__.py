@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from paramserver.scheduler.machine.run import Run
     from paramserver.scheduler.run_document import (
         EpochEnd,
+        FollowDocument,
         JournalEvent,
         RunDocument,
         TimeBreakdownDocument,

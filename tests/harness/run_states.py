@@ -36,6 +36,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "left": [],
         "disabled": [],
         "deferred": [],
+        "follow": None,
         "waits_for": None,
         **changes,
     }

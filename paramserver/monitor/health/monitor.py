@@ -46,7 +46,7 @@ from paramserver.monitor.health.assessment import (
 )
 from paramserver.monitor.health.row_usage import have_same_slices, limit_reports
 from paramserver.rpc import Request, Response, TransferTimes, collect_handlers, handles
-from paramserver.scheduler import SchedulerHost, checkpoint_age
+from paramserver.scheduler import FollowDocument, SchedulerHost, checkpoint_age
 from paramserver.shard import SliceStore
 
 log = logging.getLogger(__name__)
@@ -162,6 +162,11 @@ class HealthMonitor:
         problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
+            if (
+                run["follow"] is not None
+            ):  # its checkpoint is as old as its data, which is no problem
+                problems += _follow_problems(run["run"], run["follow"])
+                continue
             directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
@@ -171,13 +176,6 @@ class HealthMonitor:
             if error is not None:
                 text = f"run {run['run']}: its last checkpoint failed: {error}"
                 problems.append(_problem("checkpoint_failed", text))
-            if (follow := run["follow"]) and follow["error"]:
-                text = f"run {run['run']}: no new version until this is fixed: {follow['error']}"
-                problems.append(_problem("follow_stalled", text))
-            if follow and follow["quarantined"]:
-                files, last = pluralize(follow["quarantined"], "file"), follow["last_quarantined"]
-                text = f"run {run['run']}: {files} quarantined, most recently {last}"
-                problems.append(_problem("bad_input", text))
         checkpoints = {key[0]: checkpoint for key, checkpoint in self._checkpoints.items()}
         self.own = PeerHealth(
             self.unreachable(),
@@ -279,6 +277,19 @@ class HealthMonitor:
 def _refused(peer: MemberInfo, reason: str | None) -> Problem:
     text = f"peer {peer.name} at {peer.address} is refused, because {reason}"
     return Problem(kind="peer_refused", message=text, peers=[peer.name])
+
+
+def _follow_problems(run: str, follow: FollowDocument) -> list[Problem]:
+    problems = []
+    if follow["error"] is not None:
+        text = f"run {run}: no new version until this is fixed: {follow['error']}"
+        problems.append(_problem("follow_stalled", text))
+    if follow["quarantined"]:
+        files, last = pluralize(follow["quarantined"], "file"), follow["last_quarantined"]
+        problems.append(
+            _problem("bad_input", f"run {run}: {files} quarantined, most recently {last}")
+        )
+    return problems
 
 
 def _problem(kind: ProblemKind, message: str) -> Problem:

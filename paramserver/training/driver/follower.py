@@ -22,7 +22,7 @@ from paramserver.base import POLL_INTERVAL, Backoff, Notifier, escape_controls
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, Version, open_directory, parse_location
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.config import Phase, RunSpec
-from paramserver.errors import Moved, NonFinite, ParamserverError, Quarantined, TryAgain, UserError
+from paramserver.errors import Moved, NonFinite, ParamserverError, TryAgain, UserError
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, VersionDone
 from paramserver.training.context import PeerContext
@@ -115,7 +115,7 @@ class Follower:
             score |= await self._score(file)
             try:
                 await self._commit(Version(file=file.name, position=file.position, score=score))
-            except (NonFinite, Quarantined) as error:
+            except NonFinite as error:
                 await self._quarantine(file, str(error))
             self._file = None
 
@@ -139,7 +139,7 @@ class Follower:
             )
 
     async def _wait_until_learned(self, files: int) -> tuple[int, dict[str, float]]:
-        """Wait until the run holds after at least ``files`` files; return their number and its score."""
+        """Wait until the run holds after at least ``files`` files; return the count and the score."""
         while True:  # the driver cancels this wait if the run ends or is unreachable
             state = self._state
             follow = state["follow"] if state and state["phase"] == Phase.WAIT.value else None

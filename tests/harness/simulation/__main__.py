@@ -61,6 +61,9 @@ def simulate(
     lost_state: Annotated[
         bool, typer.Option("--lost-state", help="Restart the coordinator; add a second cluster.")
     ] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Simulate a run that follows files, with rollbacks.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -86,6 +89,7 @@ def simulate(
         faulty_disk=faulty_disk,
         scripts=scripts,
         lost_state=lost_state,
+        follow=follow,
     ):
         completed += 1
         events.update(result.events)

@@ -32,6 +32,7 @@ from tests.harness.simulation.durability import (
     run_durable_scenario,
 )
 from tests.harness.simulation.faults import TERMINATE, inject
+from tests.harness.simulation.follow import FollowScenario, run_follow_scenario
 from tests.harness.simulation.invariants import InvariantChecker, MapPollChecker, check_final_state
 from tests.harness.simulation.loop import START_TIME, InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.lost_state import LostStateScenario, run_lost_state_scenario
@@ -101,13 +102,15 @@ def simulate(
     faulty_disk: bool = False,
     scripts: bool = False,
     lost_state: bool = False,
+    follow: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
     With ``rows``, the run always has sparse tables, or the table is sparse. With ``storage``, the
     shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
-    script. With ``lost_state``, the coordinator restarts under a library's table.
+    script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
+    run's data arrives file by file.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -117,6 +120,8 @@ def simulate(
         if durable
         else LostStateScenario.generate(seed)
         if lost_state
+        else FollowScenario.generate(seed, rows=rows)
+        if follow
         else ScriptScenario.generate(seed)
         if scripts
         else DiskScenario.generate(seed, rows=rows)
@@ -134,6 +139,7 @@ def simulate_scenario(
     | DiskScenario
     | DetachedScenario
     | ScriptScenario
+    | FollowScenario
     | LostStateScenario,
     seed: int,
     *,
@@ -173,6 +179,8 @@ def simulate_scenario(
                 if isinstance(scenario, DurableScenario)
                 else run_lost_state_scenario(scenario, loop, trace, events)
                 if isinstance(scenario, LostStateScenario)
+                else run_follow_scenario(scenario, loop, trace, Path(directory), events)
+                if isinstance(scenario, FollowScenario)
                 else run_disk_scenario(scenario, loop, trace, Path(directory), events)
                 if isinstance(scenario, DiskScenario)
                 else run_script_scenario(scenario, loop, trace, Path(directory), events)

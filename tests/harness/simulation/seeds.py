@@ -24,6 +24,7 @@ def run_seeds(
     faulty_disk: bool = False,
     scripts: bool = False,
     lost_state: bool = False,
+    follow: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     run = partial(
@@ -36,6 +37,7 @@ def run_seeds(
         faulty_disk=faulty_disk,
         scripts=scripts,
         lost_state=lost_state,
+        follow=follow,
     )
     if jobs == 1:
         yield from map(run, seeds)

@@ -16,6 +16,8 @@ const KIND_LABELS = {
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",
   checkpoint_failed: "Checkpoint failed",
+  follow_stalled: "No new versions",
+  bad_input: "Files quarantined",
   slow_link: "Slow link",
   replay_mismatch: "Replay mismatch",
 };
