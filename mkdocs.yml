@@ -76,6 +76,7 @@ nav:
       - concepts/scripts.md
       - concepts/sparse-tables.md
       - concepts/checkpoints.md
+      - concepts/live-models.md
       - concepts/deletion.md
       - concepts/data-delivery.md
       - concepts/performance.md

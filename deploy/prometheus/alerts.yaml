@@ -108,6 +108,22 @@ groups:
           summary: Checkpoints are failing.
           description: "`paramserver status` shows the error."
 
+      - alert: ParamserverFollowStalled
+        expr: max by (job) (paramserver_health_problems{kind="follow_stalled"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A follow run cannot read its files or commit a version.
+          description: "`paramserver status` shows the error."
+
+      - alert: ParamserverBadInput
+        expr: max by (job) (paramserver_health_problems{kind="bad_input"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A follow run has quarantined files.
+          description: "`paramserver status` names the last one."
+
       - alert: ParamserverSlowLink
         expr: max by (job, peer) (paramserver_health_problems{kind="slow_link"}) > 0
         for: 10m

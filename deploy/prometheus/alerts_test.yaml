@@ -64,6 +64,10 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="checkpoint_failed", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="bad_input", peer=""}'
+        values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="follow_stalled", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="storage_unavailable", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="shard_full", peer="b"}'
@@ -91,6 +95,22 @@ tests:
             exp_annotations:
               summary: "Shard b cannot reproduce the updates of its primaries."
               description: "Replication to it falls back to the full state. Check its hardware and its versions."
+      - { eval_time: 29m, alertname: ParamserverFollowStalled }
+      - eval_time: 30m
+        alertname: ParamserverFollowStalled
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A follow run cannot read its files or commit a version."
+              description: "`paramserver status` shows the error."
+      - { eval_time: 29m, alertname: ParamserverBadInput }
+      - eval_time: 30m
+        alertname: ParamserverBadInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A follow run has quarantined files."
+              description: "`paramserver status` names the last one."
       - { eval_time: 29m, alertname: ParamserverSlowLink }
       - eval_time: 30m
         alertname: ParamserverSlowLink

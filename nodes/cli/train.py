@@ -225,7 +225,7 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
 
 def _print_result(result: Result) -> None:
     """Print a human-readable summary of a run."""
-    if result.metrics:
+    if result.metrics and result.version is None:  # a version has printed its own score
         print(f"test {format_test_summary(result)}")
     if "baseline" in result.metrics:
         print(

@@ -1,8 +1,9 @@
 """The `Compute` of a simulated follow run, and the model that it must give.
 
 A file's fingerprint is its number, and the first fit has the number 0. An example's gradient is a small
-integer that depends on its file, its position, the epoch and the current weights. Every step has a power
-of two examples, so all sums are exact. The model changes if a file is skipped, repeated or reordered.
+integer that depends on its file, its position, the epoch and the current weights. The size of every
+step is a power of two, so all sums are exact. The model changes if a file is skipped, repeated or
+reordered.
 """
 
 from __future__ import annotations

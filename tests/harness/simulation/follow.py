@@ -20,7 +20,6 @@ from safetensors.numpy import load_file
 from paramserver.checkpoint import (
     MODEL_FILE,
     MappedRows,
-    Retention,
     RunLog,
     TensorFile,
     VersionReader,
@@ -69,7 +68,7 @@ class FollowScenario:
         """Return the scenario of a seed; with ``rows``, its run always has a sparse table."""
         rng, sgd = Random(f"{seed} follow"), {"name": "sgd", "learning_rate": 1.0}
         members = ((True, True),) * rng.randint(1, 3) + ((False, True),) * (rng.random() < 0.3)
-        sparse = {"ids": {"dim": 1, "optimizer": sgd, "initializer": "zeros"}}
+        sparse = {"ids": {"dim": 1, "optimizer": sgd, "init_scale": 0.0}}
         table = {
             "size": 512,
             "consistency": "bsp",
@@ -193,7 +192,7 @@ class FollowedRun:
 
     async def _drive(self, peer: Peer) -> None:
         spec, output = self._spec, self._output
-        plan = Plan(ArithmeticTask(spec, output), spec.name, 0.2, Retention(2, 4, 0))
+        plan = Plan(ArithmeticTask(spec, output), spec.name, 0.2, 2, keep_versions=4, keep_days=0)
         plan = replace(plan, log=RunLog(open_log(output)), feed=self.feed)
         plan = replace(plan, resume=plan.latest_resume())
         spec = plan.spec(workers=1, min_workers=1, min_shards=1)
