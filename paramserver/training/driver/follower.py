@@ -245,5 +245,6 @@ class Follower:
                 await backoff.sleep()
 
     async def _blocking(self, function: Callable[..., T], *arguments: object) -> T:
-        call = self._call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+        call = asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+        self._call = call
         return await asyncio.shield(call)

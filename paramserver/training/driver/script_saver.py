@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, ModelExport, RunLog
+from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, ModelExport, RunLog, Version
 from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.scheduler import RunDocument
@@ -74,7 +74,9 @@ class ScriptSaver(RunSaver):
         """Commit the newest state, unless that has been done; see `RunSaver.checkpoint`."""
         return await super().checkpoint() if self._state is not None else (None, None)
 
-    async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
+    async def _save(
+        self, run_log: RunLog, *, final: bool, version: Version | None = None
+    ) -> Checkpoint:
         assert self._state is not None
         file, step = self._state
         # The script offers this state only once, so even a failure to pin its rows earns another try.
