@@ -34,6 +34,7 @@ class RunSummary(BaseModel):
     loss: float | None
     events: list[JournalEvent]
     workers: dict[str, object]
+    follow: FollowDocument | None
 
 
 def build_directive(run: Run, now: float) -> Directive:

@@ -50,7 +50,7 @@ async def drive(
             )
             continue
         except SlicesLost as error:
-            renews = driver.plan.script or driver.spec.follows
+            renews = driver.plan.script or driver.plan.feed is not None
             if restarts and renews and log and log.newest != newest:
                 limit = result.restarts + 1 + restarts
             if driver.stopping or result.restarts >= limit:
