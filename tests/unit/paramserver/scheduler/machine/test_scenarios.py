@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 28, "ca7aa84d2817b155f20358615e45743ceb3c94fcbbf4563f9b605e971ad93ca9"
+STATES = 29, "c3c2357f2a2f5c4758c04f2504e11cc1afa8e3681ce5b92f3460f9910a49483f"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
