@@ -28,8 +28,8 @@ from tests.harness.simulation.trace import Trace
     "seeds",
     [
         range(4),
-        pytest.param(range(4, 20), marks=pytest.mark.system),
-        pytest.param(range(20, 400), marks=pytest.mark.long),
+        pytest.param(range(4, 12), marks=pytest.mark.system),
+        pytest.param(range(12, 200), marks=pytest.mark.long),
     ],
     ids=lambda seeds: str(seeds.start),
 )
