@@ -37,6 +37,7 @@ nav:
       - how-to/search.md
       - how-to/devices.md
       - how-to/serving.md
+      - how-to/live-models.md
       - how-to/onnx.md
       - how-to/scikit-learn.md
       - how-to/keras.md

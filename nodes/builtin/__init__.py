@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from nodes.builtin.data.analysis.text import ASCII_BLOCKS, BLOCKS, format_analysis
     from nodes.builtin.data.config import TABULAR_FORMATS, parse_labels
     from nodes.builtin.data.dataset import Dataset
+    from nodes.builtin.data.following.folder import name_in
     from nodes.builtin.data.remote.mirror import local_path, local_sources
     from nodes.builtin.data.schema import Schema
     from nodes.builtin.data.sources import load_dataset, resolve_paths
@@ -36,10 +37,12 @@ if TYPE_CHECKING:
         read_result,
     )
     from nodes.builtin.driver.detached.successor import SuccessorSession
+    from nodes.builtin.driver.feed import FileFeed
     from nodes.builtin.driver.resume import (
         match_recipe,
         recipe_of,
         save_recipe_model,
+        stored_recipe,
         without_operators_rate,
     )
     from nodes.builtin.driver.session import TrainingSession

@@ -59,6 +59,9 @@ def train(
     ] = False,
     data: options.Data = None,
     label: options.Label = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Keep learning from each new file of a folder.")
+    ] = False,
 ) -> None:
     """Train a model on peers that this command starts, or on a running cluster.
 
@@ -66,12 +69,19 @@ def train(
         paramserver train digits --epochs 20
         paramserver train mine.csv --label price
         paramserver train mine.toml --workers 3
+        paramserver train events/ --label clicked --follow --output clicks
         paramserver train --resume runs/NAME
         paramserver train mine.toml --output /shared/runs/first --resume auto
         paramserver train mine.toml --join HOST:PORT --detach
         paramserver train mine.toml --set mode=diloco --set train.compression=int8
     """
-    from nodes.builtin import TrainingSession, match_recipe, recipe_of, without_operators_rate
+    from nodes.builtin import (
+        TrainingSession,
+        match_recipe,
+        recipe_of,
+        stored_recipe,
+        without_operators_rate,
+    )
     from paramserver.training import new_run_name
 
     name = recipe_name(recipe) if recipe else "resumed"
@@ -86,6 +96,7 @@ def train(
             "train.learning_rate": learning_rate,
             "train.optimizer": optimizer,
             "device.select": device,
+            "follow.enabled": follow or None,
             **given.flags(),
             **options.data_flags(data, label),
         }
@@ -107,13 +118,15 @@ def train(
             checkpoint = without_operators_rate(checkpoint)
             result.recipe = config.name
         else:
-            config = load_recipe(str(recipe), sets=sets, flags=flags).config
+            resumed = stored_recipe(checkpoint) if checkpoint is not None else None
+            with interruptible():  # a follow run waits here for its first file
+                config = load_recipe(str(recipe), sets=sets, flags=flags, resumed=resumed).config
             checkpoint = checkpoint and match_recipe(checkpoint, config)
         given.check_shards(config)
         check_no_counts(flags, config, given.join)
         session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)
         dataset = None
-        if auto and checkpoint is not None:
+        if auto and checkpoint is not None and not config.follow.enabled:
             with interruptible():
                 dataset = session.load_same_data(config)
             if command.report_finished(session, config):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -32,9 +33,9 @@ def find_files(path: Path) -> Iterator[Path]:
     if is_pattern(path):
         root = pattern_root(path)
         names = glob.iglob(str(path.relative_to(root)), root_dir=root, recursive=True)
-        found = (root / name for name in names if not any(map(_is_hidden, Path(name).parts)))
+        found = (root / name for name in names if not any(map(is_hidden, Path(name).parts)))
     elif os.path.isdir(path):
-        found = (entry for entry in path.iterdir() if not _is_hidden(entry.name))
+        found = (entry for entry in path.iterdir() if not is_hidden(entry.name))
     else:
         yield path
         return
@@ -65,5 +66,11 @@ def sample_parts(path: Path) -> list[Path]:
     return files if all("=" in name for name in folders) else []
 
 
-def _is_hidden(name: str) -> bool:
+def natural_order(file: Path | str) -> tuple[str, str]:
+    """Return a key that sorts part-2 before part-10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), str(file)), str(file)
+
+
+def is_hidden(name: str) -> bool:
+    """Return True for the name of a file or folder that holds no data, such as Spark's _SUCCESS."""
     return name.startswith((".", "_")) and "=" not in name

@@ -5,6 +5,7 @@ and is done in `nodes.run`. Start reading at `session`, and then read `task`.
 
     session        loads the data, plans the run, and drives it
     task           translates a recipe into the run specification that the cluster executes
+    feed           hands the files of `--follow` to the driver, and sets bad ones aside
     peer_count     chooses how many local peers pay for a model
     resume         checks that a checkpoint matches the recipe and the data
     sanity_checks  warns of suspicious data, and suggests a learning rate after divergence

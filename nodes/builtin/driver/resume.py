@@ -58,7 +58,9 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
             f"{where}: it has {spec.table.size:,} parameters, the recipe's model {task.model.size:,}"
         )
     saved = stored_recipe(checkpoint)
-    expected = RecipeTask(saved, task.dataset).spec(spec.name, 1, spec.table.microbatches)
+    before = RecipeTask(saved, task.dataset)
+    before.untrained_loss = spec.untrained_loss  # computing it would need rows
+    expected = before.spec(spec.name, 1, spec.table.microbatches)
     # A resumed run keeps its slices, whatever its recipe asks of a new run.
     table = expected.table.model_copy(update={"min_slice_bytes": spec.table.min_slice_bytes})
     expected = expected.model_copy(update={"table": table})
@@ -74,7 +76,7 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
     # Data passed as arrays lacks the column and class names that the saved model has.
     dataset = replace(task.dataset, schema=_schema(checkpoint))
     task = RecipeTask(task.recipe, dataset)
-    if task.recipe.model.weights is not None:  # see `RecipeTask.start_from`
+    if task.recipe.model.weights is not None or spec.follows:  # see `RecipeTask.start_from`
         task.untrained_loss = spec.untrained_loss
     return replace(plan, task=task, resume=resume, model_info=task.model_info)
 
@@ -154,6 +156,11 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
         ConfigurationError: The recipes differ in keys that are fixed; one line per key.
     """
     stored = stored_recipe(checkpoint)
+    if stored.follow.enabled != recipe.follow.enabled:  # many inferred keys then differ too
+        raise ConfigurationError(
+            f"--follow: the run in this output was started with{'out' * recipe.follow.enabled} it, "
+            "which cannot change: choose another --output"
+        )
     check_fixed_keys(stored.dump(), recipe)
     old, new = stored.train, recipe.train
     _check_batch_size(recipe, old.batch_size)

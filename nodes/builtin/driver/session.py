@@ -38,6 +38,7 @@ from nodes.run import (
     with_peers,
 )
 from paramserver.base import echo, pluralize, run_loop, write_atomic
+from paramserver.checkpoint import run_location
 from paramserver.errors import (
     ConfigurationError,
     ParamserverError,
@@ -48,6 +49,7 @@ from paramserver_kernels.device.selection import select_device, select_gpus
 from paramserver_kernels.operating_system import allowed_cores
 
 if TYPE_CHECKING:
+    from nodes.builtin.driver.feed import FileFeed
     from paramserver.monitor import RunPage
     from paramserver_kernels.engine.device_info import DeviceInfo
 
@@ -86,6 +88,7 @@ class TrainingSession(Session[RecipeTask]):
             NotReady: The extra of a tracker is not installed.
             KernelError: No device matches the configuration, or the named device fails its trial.
         """
+        feed = self._open_feed(recipe) if recipe.follow.enabled else None
         self._track(recipe.tracking, recipe.dump_for_model())
         # First: a cluster manager may be unreachable, and local peers are slow to import.
         launches = not self._joins(recipe)
@@ -105,6 +108,10 @@ class TrainingSession(Session[RecipeTask]):
             self._connect(self._place(recipe, peers, slot=slot))
         device = recipe.device
         info = select_device(device.select, device.target_cpu, echo) if local else None
+        if feed is not None and self._checkpoint is not None:
+            dataset = feed.resume(self._checkpoint)
+        elif feed is not None:
+            dataset = feed.fit(read_pretrained(recipe.model.weights))
         task = self._load_task(recipe, schema, dataset)
         if info is not None:
             info = self._settle_peers(task, info, slot or 0, chooses=chooses)
@@ -115,16 +122,34 @@ class TrainingSession(Session[RecipeTask]):
                 f"using {pluralize(recipe.cluster.worker_count, 'local peer')} for this model on "
                 "this machine; --peers N sets another number"
             )
-        if not local:
+        if not local and (feed is None or self._checkpoint is None):
             _publish(plan.task.dataset, recipe.cluster.shared_cache)
         self.result.settings = recipe.dump()
         if self._checkpoint is None:
             self._write_recipe(given)
         if self._remote is not None:
             self._remote.link_saved_data(getattr(recipe.data, key) for key in SOURCE_KEYS)
-        if self._launched is None:
+        if feed is not None:  # only this machine may see the files, so no other driver takes over
+            plan.task.block_files = feed.blobs
+            plan = replace(plan, feed=feed)
+        elif self._launched is None:
             plan = replace(plan, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
+        if feed is not None and self._checkpoint is None:
+            feed.begin()
+
+    def _open_feed(self, recipe: Recipe) -> FileFeed:
+        """Return the files of a follow run, which must stay in the output that has its file log."""
+        from nodes.builtin.driver.feed import FileFeed  # slow to import
+
+        if self._checkpoint is not None:
+            source = run_location(self._checkpoint.directory)
+            if source.resolve() != self.location.resolve() or self._checkpoint.is_named:
+                raise UserError(
+                    f"a follow run continues only in its own output: use --resume {source} alone, and "
+                    "`paramserver runs rollback` to return to an older version"
+                )
+        return FileFeed(recipe, self.location)
 
     def load_same_data(self, recipe: Recipe) -> Dataset:
         """Load the data of a resumed run, before `prepare` starts any peer. Blocks.
@@ -146,6 +171,10 @@ class TrainingSession(Session[RecipeTask]):
         """
         from nodes.builtin.driver.detached.submitting import require_storage, submit_detached
 
+        if recipe.follow.enabled:
+            raise UserError(
+                "--detach cannot follow a folder: run the command as a service, with --resume auto"
+            )
         if not self._joins(recipe):
             raise UserError("--detach needs a standing cluster: add --join or --zookeeper")
         if recipe.tracking != TrackingConfig():
@@ -219,8 +248,13 @@ class TrainingSession(Session[RecipeTask]):
                     f"early_stopping.{key}: needs validation data: set data.validation, such as 0.1"
                 )
         solves = recipe.train.solver is not None  # a solver's batch size is only an upper bound
-        warnings = check_data(dataset, recipe.train.batch_size if not solves else dataset.examples)
-        warnings += check_schedule(recipe.scheduled_train, dataset.examples)
+        if recipe.follow.enabled:
+            from nodes.builtin.recipe.follow_defaults import check_first_fit  # slow to import
+
+            warnings = check_first_fit(recipe, dataset) if checkpoint is None else []
+        else:
+            warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
+            warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
             train, launched = recipe.train, self._launched
             steps = train.epochs * -(-dataset.examples // train.batch_size)
@@ -259,8 +293,13 @@ class TrainingSession(Session[RecipeTask]):
         method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
         method += f" with {recipe.train.compression}" if recipe.train.compression else ""
         first = f", the first {before} for pretraining" if before else ""
-        echo(f"run {result.run}: {size}, {method}, {pluralize(epochs, 'epoch')}{first}")
-        if checkpoint is not None:
+        length = pluralize(epochs, "epoch") + first
+        if recipe.follow.enabled:
+            length = f"following {recipe.data.path}"
+        echo(f"run {result.run}: {size}, {method}, {length}")
+        if checkpoint is not None and (version := checkpoint.manifest.version) is not None:
+            echo(f"resuming from version {version.number}")
+        elif checkpoint is not None:
             done = checkpoint.run["epochs_done"]
             over = ": training is complete, raise --epochs to continue" if done >= epochs else ""
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")

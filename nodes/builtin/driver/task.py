@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nodes.builtin.data import Dataset
+from nodes.builtin.data import Dataset, Schema
 from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.data.images.augmentation import with_augmentation
 from nodes.builtin.driver.sanity_checks import sample_loss, untrained_loss
@@ -58,6 +58,7 @@ class RecipeTask:
         pretraining: Its layer-wise pretraining schedule, which may be empty.
         model: The model to train.
         class_weights: The factor of each class in the loss, if the recipe sets any.
+        block_files: The files that workers may download.
 
     Raises:
         UserError: The recipe's model does not fit the dataset.
@@ -69,6 +70,7 @@ class RecipeTask:
         self.pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self.model = self.pretraining.model
         self.class_weights = resolve_class_weights(recipe.train.class_weights, dataset)
+        self.block_files = BlockFiles(dataset.store)
 
     @cached_property
     def untrained_loss(self) -> float | None:
@@ -167,6 +169,7 @@ class RecipeTask:
             timeout=recipe.cluster.timeout,
             recovery_timeout=recipe.cluster.recovery_timeout,
             recipe=recipe.dump(),
+            follows=recipe.follow.enabled,
         )
 
     @property
@@ -210,7 +213,7 @@ class RecipeTask:
 
     def blobs(self) -> Mapping[str, Path]:
         """Return the files of the dataset's manifest and blocks; see `Task.blobs`."""
-        return BlockFiles(self.dataset.store)
+        return self.block_files
 
     def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
         """Write a model file with the recipe and the data schema; see `Task.save`."""
@@ -240,13 +243,8 @@ class RecipeTask:
 
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the model's metrics on the test set; see `Task.test_report`."""
-        schema, examples = self.dataset.schema, len(self.dataset.test)
-        if not all(payloads):
-            raise DataError("no worker reported statistics for some test examples")
-        state = merge_states([deserialize_state(payload, schema) for payload in payloads])
-        if state.rows != examples * schema.positions:
-            raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
-        metrics = compute_metrics(schema, state)
+        schema = self.dataset.schema
+        metrics = merge_metrics(schema, payloads, len(self.dataset.test))
         warnings = find_warnings(schema, metrics, weighted=self.class_weights is not None)
         return without_long_lists(metrics) | {"warnings": warnings}
 
@@ -259,6 +257,20 @@ class RecipeTask:
         from nodes.builtin.solvers.distributed.run import RecipeSolver
 
         return RecipeSolver(self.recipe.train, self.model, spec, peer, checkpoint)
+
+
+def merge_metrics(schema: Schema, payloads: Sequence[bytes], examples: int) -> dict[str, Any]:
+    """Compute the metrics of ``examples`` test examples from the statistics that workers reported.
+
+    Raises:
+        DataError: The statistics are malformed or incomplete.
+    """
+    if not all(payloads):
+        raise DataError("no worker reported statistics for some test examples")
+    state = merge_states([deserialize_state(payload, schema) for payload in payloads])
+    if state.rows != examples * schema.positions:
+        raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
+    return compute_metrics(schema, state)
 
 
 def without_long_lists(metrics: dict[str, Any]) -> dict[str, Any]:

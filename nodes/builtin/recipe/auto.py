@@ -67,7 +67,7 @@ def infer_recipe(
         validates = False  # trying would prepare the data twice
     if base and base.schema.ids is not None and not own_model and "data.sparse" not in given:
         data["sparse"] = True
-    choose = not own_model and _may_be_sparse(recipe, given)
+    choose = not own_model and may_be_sparse(recipe, given)
     load = partial(load_dataset, base=base, choose_sparse=choose)
     # The data's notes are printed when training finds it in the cache.
     with _explain_plain_text(config), mute_notes():
@@ -111,7 +111,7 @@ def infer_recipe(
     return {"data": data, **document, "model": inherited or document["model"]}
 
 
-def _may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
+def may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
     """Return True if the data may decide between a sparse and a dense model.
 
     That is the case for tabular data, unless one of the user's keys implies either kind. The caller

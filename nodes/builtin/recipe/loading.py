@@ -19,6 +19,7 @@ from nodes.builtin.data.config import (
     dataset_name,
     infer_source,
 )
+from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.data.paths import exists, is_pattern, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.models.config import ModelConfig
@@ -38,6 +39,7 @@ from paramserver.config import (
     DEFAULT,
     MOMENTUM_OPTIMIZERS,
     LoadedConfig,
+    Section,
     load,
     parse_document,
     read_document,
@@ -47,6 +49,8 @@ from paramserver.errors import ConfigurationError
 
 ENV_ALIASES = {"PARAMSERVER_DATA": "data.root"}
 SUFFIXES = (".toml", ".json")
+INFERRED = {"data", "model", "train", "early_stopping"}
+"""The sections in which keys may be inferred from the data."""
 
 
 def bundled_recipes() -> tuple[str, ...]:
@@ -69,6 +73,7 @@ def load_recipe(
     environ: Mapping[str, str] | None = None,
     model: ModelConfig | None = None,
     data_only: bool = False,
+    resumed: Recipe | None = None,
 ) -> LoadedConfig[Recipe]:
     """Load and validate a recipe.
 
@@ -86,6 +91,8 @@ def load_recipe(
         model: A model that replaces the recipe's.
         data_only: Infer only the label and the task, which needs no pass over the data. A missing
             model is then a placeholder.
+        resumed: The recipe of the run that this one restarts. A follow run takes its inferred keys
+            from there, because the files from which they were inferred may have been deleted.
 
     Returns:
         The recipe, and the source of each key's value.
@@ -95,17 +102,23 @@ def load_recipe(
         DataError: The data to infer keys from cannot be read.
     """
     flags = dict(flags or {})
+    follows = _asks_to_follow(sets, flags, environ)
     if isinstance(recipe, Mapping):
         name, document, stem = "recipe", dict[str, Any](recipe), "recipe"
     else:
         given = {key for key, value in flags.items() if value is not None}
         given |= {text.partition("=")[0].strip() for text in sets}
-        name, document, stem = _resolve(str(recipe), is_data="data.source" in given)
+        name, document, stem = _resolve(
+            str(recipe), is_data="data.source" in given, follows=follows
+        )
     model_override = {"model": model.model_dump(mode="json")} if model is not None else {}
     if "model" in document:
         document |= model_override
 
     layers = partial(load, Recipe, name=name, environ=environ, aliases=ENV_ALIASES)
+    restarts = resumed is not None and resumed.follow.enabled
+    if resumed is not None and restarts:
+        document = _with_defaults(document, resumed.model_dump(mode="json", include=INFERRED))
     keys = {text: text.partition("=")[0].strip() for text in sets}
     keys |= {key: key for key, value in flags.items() if value is not None}
     # An override of one layer, such as `model.layers.1.frozen`, must wait until there are layers.
@@ -116,14 +129,24 @@ def load_recipe(
         one: key for one, key in keys.items() if not has_layers and key.startswith("model.layers.")
     }
 
-    def without_model() -> LoadedConfig[Recipe]:
+    def without_model(**placeholders: dict[str, Any]) -> LoadedConfig[Recipe]:
         """Load the keys that are known so far, with a placeholder for a model that is inferred."""
+        known = _with_defaults(document, placeholders)
         return layers(
-            document={"name": stem, "model": {"layers": [{}]}, **document, **model_override},
+            document={"name": stem, "model": {"layers": [{}]}, **known, **model_override},
             sets=[text for text in sets if text not in late],
             flags={key: value for key, value in flags.items() if key not in late},
         )
 
+    first_file = None
+    # The format of a followed folder is unknown until it has a file.
+    if (follows or "follow" in document) and not restarts:
+        waiting = without_model(data={"source": "csv"}).config
+        if waiting.follow.enabled:
+            from nodes.builtin.recipe.follow_defaults import first_file_keys  # slow to import
+
+            first_file, defaults = first_file_keys(with_absolute_paths(waiting))
+            document = _with_defaults(document, defaults)
     preliminary = without_model()
     if preliminary.config.data.needs_listing:
         from nodes.builtin.data.remote.mirror import local_sources  # slow to import
@@ -131,7 +154,8 @@ def load_recipe(
         with local_sources(preliminary.config.data) as local:
             document["data"] = {**document.get("data", {}), "source": local.kind}
         preliminary = without_model()
-    if (base := read_pretrained(_with_model_file(preliminary.config.model).weights)) is not None:
+    weights = None if restarts else _with_model_file(preliminary.config.model).weights
+    if (base := read_pretrained(weights)) is not None:
         inherited = _inherited_keys(base, preliminary)
         document["data"] = {**inherited, **document.get("data", {})}
         preliminary = without_model()
@@ -145,10 +169,17 @@ def load_recipe(
             and not (source == name and key.startswith("model."))  # placeholder
         } | {*late.values()}
         known = with_absolute_paths(preliminary.config)
+        infer = infer_recipe
+        if first_file is not None:
+            from nodes.builtin.recipe.follow_defaults import infer_follow_recipe
+
+            infer = infer_follow_recipe
+            data = known.data.model_copy(update={"path": first_file})
+            known = known.model_copy(update={"data": data})
         inferred: dict[str, Any] = (
             {"data": infer_task(known.data, given)[0], "model": {"layers": [{}]}}
             if data_only
-            else infer_recipe(known, given, base, own_model=model is not None)
+            else infer(known, given, base, own_model=model is not None)
         )
         if known.train.solver is not None:
             inferred["train"] = {}  # the inferred keys apply only to optimizers
@@ -165,7 +196,42 @@ def load_recipe(
         provenance["consistency"] = provenance["mode"]
     if "name" not in document:
         provenance["name"] = DEFAULT
-    return LoadedConfig(with_absolute_paths(config), provenance)
+    config = with_absolute_paths(config)
+    return LoadedConfig(_with_same_weights(config, resumed) if resumed else config, provenance)
+
+
+def _with_same_weights(recipe: Recipe, resumed: Recipe) -> Recipe:
+    """Replace a run's directory in `model.weights` by its file, even if that run has been deleted."""
+    weights = resumed.model.weights
+    if weights is None or weights.parent != recipe.model.weights:
+        return recipe
+    return recipe.model_copy(update={"model": recipe.model.model_copy(update={"weights": weights})})
+
+
+class _Following(Section):
+    """The part of a recipe that decides how its data is found, and so must be loaded first."""
+
+    follow: FollowConfig = FollowConfig()
+
+
+def _asks_to_follow(
+    sets: Sequence[str], flags: Mapping[str, object], environ: Mapping[str, str] | None
+) -> bool:
+    """Return True if the command line or the environment sets `follow.enabled`."""
+    sets = [text for text in sets if text.startswith("follow.")]
+    flags = {key: value for key, value in flags.items() if key.startswith("follow.")}
+    return load(_Following, sets=sets, flags=flags, environ=environ).config.follow.enabled
+
+
+def _with_defaults(
+    document: dict[str, Any], defaults: Mapping[str, dict[str, Any]]
+) -> dict[str, Any]:
+    """Return a recipe document with the keys of some sections filled in, where it lacks them."""
+    merged = dict(document)
+    for section, keys in defaults.items():
+        if isinstance(own := document.get(section, {}), dict):  # or else validation reports it
+            merged[section] = keys | own
+    return merged
 
 
 def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str, Any]:
@@ -200,19 +266,22 @@ def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
         )
 
 
-def _resolve(recipe: str, *, is_data: bool = False) -> tuple[str, dict[str, Any], str]:
+def _resolve(
+    recipe: str, *, is_data: bool = False, follows: bool = False
+) -> tuple[str, dict[str, Any], str]:
     """Return a recipe's label for error messages, its contents, and its default name.
 
     With `is_data`, a file that does not parse as a recipe is treated as data, whatever its suffix.
+    With `follows`, the format of a folder is left open.
     """
     path = parse_path(recipe)
     if recipe in bundled_recipes():
         name = f"{recipe}.toml"
         return name, parse_document(bundled_recipe_text(recipe).encode(), name), recipe
-    if is_data_path(path):
+    if is_data_path(path) or (follows and not path.suffix):
         if (path / RECIPE_FILE).is_file():
             _reject_run_directory(path)
-        source = {"source": infer_source(path) or "images"} if path.is_dir() else {}
+        source = {"source": infer_source(path) or "images"} if path.is_dir() and not follows else {}
         name = sanitize_name(dataset_name(path))
         return str(path), {"data": {"path": str(path), **source}}, name
     if path.suffix.lower() in UNSUPPORTED_SUFFIXES and path.is_file():

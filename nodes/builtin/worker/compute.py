@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from nodes.builtin.data import Dataset
+from nodes.builtin.data.blocks.store import Fetch
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.inference.metric_state import (
     MetricState,
@@ -57,6 +58,7 @@ class ModelCompute:
         pretraining: The layer-wise pretraining schedule.
         class_weights: float32 [classes]; weights the training and validation losses.
         has_spare_core: True if another thread may gather examples while the device computes.
+        fetch_files: In a follow run, provides the manifests and blocks for `use_data`.
     """
 
     checks_finite = True
@@ -76,6 +78,7 @@ class ModelCompute:
         pretraining: Pretraining | None = None,
         class_weights: Floats | None = None,
         has_spare_core: bool = False,
+        fetch_files: Fetch | None = None,
     ) -> None:
         self._model = model
         self._codec_runner = CodecRunner(engine.info)
@@ -85,6 +88,8 @@ class ModelCompute:
         reads_ahead = has_spare_core and dataset.schema.ids is None
         self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
         held = max(len(dataset.test), len(dataset.validation), 1)
+        held = held if fetch_files is None else EVAL_BATCH_SIZE
+        self._fetch_files, self._test = fetch_files, dataset.test
         self._gradient_chunks = gradient_chunks
         self._partial: Floats | None = None
         self._rows = max(
@@ -112,6 +117,16 @@ class ModelCompute:
     def _buffers(self, rows: int) -> tuple[Floats, Labels, Floats]:
         """Allocate arrays for the features, the labels and the sample weights of ``rows`` examples."""
         return *self._dataset.buffers(rows), np.ones(rows, np.float32)
+
+    def use_data(self, fingerprint: str) -> None:
+        """Train and test on the rows of a follow run's next file; see `FollowCompute.use_data`."""
+        previous = self._dataset
+        opened = Dataset.open(fingerprint, self._fetch_files)
+        self._dataset = replace(previous, store=opened.store)
+        self._test = self._dataset.train
+        if self._read_ahead is not None:
+            self._read_ahead = ReadAhead(self._dataset, self._seed)
+        previous.store.discard()
 
     def codec_runner(self) -> CodecRunner:
         """Return the runner that compresses and decompresses vectors on this worker's device."""
@@ -233,7 +248,7 @@ class ModelCompute:
             return None
         if split == "train":
             return self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
-        rows = self._dataset.test if split == "test" else self._dataset.validation
+        rows = self._test if split == "test" else self._dataset.validation
         return rows.read(span.start, span.stop, x, y, w)
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
@@ -314,7 +329,7 @@ class ModelCompute:
             outputs = self._model.predictions(outputs)
         if schema.target is not None:
             outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
-        test = self._dataset.test
+        test = self._test
         return compute_state(schema, outputs, targets, len(test), w if test.weighted else None)
 
 

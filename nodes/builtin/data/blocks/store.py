@@ -65,7 +65,7 @@ class BlockStore:
         if not re.fullmatch(HASH_PATTERN, digest):
             raise DataError(f"{digest!r:.80} is not the hash of a dataset's manifest")
         self.digest, self.fetch = digest, fetch
-        self._room = Reservation(cache)
+        self._cache, self._room = cache, Reservation(cache)
         self._entry = cache.hold(digest)
         self.manifest = Manifest.from_bytes(self._read_manifest())
         self._infos = {info.hash: info for info in self.manifest.blocks}
@@ -151,6 +151,11 @@ class BlockStore:
             self._wanted.clear()
             self._open.clear()
         self._entry.release()
+
+    def discard(self) -> None:
+        """Close the store, and delete its files unless another store or process still uses them."""
+        self.close()
+        self._cache.discard(self.digest)
 
     def _prefetch(self) -> None:
         while True:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -15,7 +14,7 @@ import pyarrow as pa
 
 from nodes.builtin.data.config import TABULAR_FORMATS, infer_source
 from nodes.builtin.data.error_messages import translate_file_errors
-from nodes.builtin.data.paths import find_files, is_pattern, pattern_root
+from nodes.builtin.data.paths import find_files, is_pattern, natural_order, pattern_root
 from nodes.builtin.data.readers.tabular.formats.delimited import CsvFile
 from nodes.builtin.data.readers.tabular.formats.json_lines import JsonLinesFile
 from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
@@ -108,7 +107,7 @@ class Files:
 
     def _list(self) -> dict[Path, tuple[int, ...]]:
         with translate_file_errors(self._path):
-            files = sorted(set(find_files(self._path)), key=_natural_order)
+            files = sorted(set(find_files(self._path)), key=natural_order)
             if files == [self._path]:
                 self._path.stat()
         return {file: _version(file) for file in files}
@@ -175,8 +174,3 @@ def _version(file: Path) -> tuple[int, ...]:
     except OSError:  # its reader says why
         return ()
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
-
-
-def _natural_order(file: Path) -> tuple[str, str]:
-    """Sort part-2 before part-10."""
-    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), str(file)), str(file)

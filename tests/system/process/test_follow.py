@@ -1,0 +1,83 @@
+"""``train --follow`` with real processes, from an empty folder to an undo."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.harness.command import error_line, run_in_process
+from tests.harness.follow_files import OPTIONS, clicks, deliver, newest, stop_at
+from tests.harness.process import Running
+from tests.harness.process import run as run_process
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+
+def follow(directory: Path, output: str, *options: str) -> Running:
+    arguments = ("train", "events/", *OPTIONS, "--output", output, "--resume", "auto", *options)
+    return Running("paramserver", *arguments, cwd=directory)
+
+
+def test_a_restart_and_an_undo_give_the_model_of_the_good_files(tmp_path: Path) -> None:
+    events, run = tmp_path / "events", tmp_path / "clicks"
+    events.mkdir()
+    with follow(tmp_path, "clicks") as command:
+        command.wait_until(lambda: "waiting for the first" in command.stderr)
+        for day in range(5):
+            deliver(events, f"{day}.csv", clicks(day) if day != 2 else b"garbage")
+        command.wait_until(lambda: newest(run).file == "4.csv")
+        assert command.stderr.count("quarantined " + str(events / "2.csv")) == 1
+    (events / "0.csv").unlink()
+    (events / "1.csv").unlink()
+    undo = ("paramserver", "runs", "rollback", "clicks", "--exclude", "events/3.csv", "--to")
+    assert "1.csv" in error_line(run_in_process(*undo, "1", cwd=tmp_path), 2)
+    deliver(events, "5.csv", clicks(5))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PARAMSERVER_CACHE_DIR", str(tmp_path / "empty-cache"))
+        with follow(tmp_path, "clicks") as command:
+            command.wait_until(lambda: newest(run).file == "5.csv")
+            assert run_in_process(*undo, "2", cwd=tmp_path).returncode == 0
+            assert stop_at(command, run, 8)["rows"]["linear"] == 20
+    listing = run_in_process("paramserver", "runs", "versions", str(run), "--json").stdout
+    versions = [one for one in json.loads(listing)["versions"] if one["state"] == "ok"]
+    assert [one["file"] for one in versions] == [None, "1.csv", "1.csv", "4.csv", "5.csv"]
+    assert versions[-1]["score"]["roc_auc"] > 0.5
+    assert "restored from 2" in run_in_process("paramserver", "runs", "versions", str(run)).stdout
+
+    shutil.rmtree(events)
+    for day in (0, 1, 4, 5):
+        deliver(events, f"{day}.csv", clicks(day))
+    with follow(tmp_path, "clean", "--peers", "1") as command:
+        clean = tmp_path / stop_at(command, tmp_path / "clean", 4)["model_file"]
+    assert clean.read_bytes() == (run / clean.name).read_bytes()
+
+
+def test_a_dense_warm_start_on_a_standing_cluster(tmp_path: Path) -> None:
+    def day(number: int) -> bytes:
+        return clicks(number).replace(b"user_id", b"age")
+
+    deliver(tmp_path, "history.csv", day(0))
+    history = ("history.csv", "--device", "numpy", "--epochs", "1", "--output", "base")
+    assert run_process("paramserver", "train", *history, cwd=tmp_path).returncode == 0
+    for number in range(1, 6):
+        deliver(tmp_path / "events", f"day={number}/part-0.csv", day(number))
+    cache, run = tmp_path / "worker-cache", tmp_path / "clicks"
+    env = {"PARAMSERVER_CACHE_DIR": str(cache), "PARAMSERVER_DEVICE__SELECT": "numpy"}
+    with Running("paramserver", "start", "--embedded", cwd=tmp_path, **env) as host:
+        host.wait_until(lambda: "others join" in host.stderr)
+        join = ("--join", re.findall(r"--join ([\d.:]+)", host.stderr)[0])
+        options = (*join, "--set", "model.weights=base")
+        with Running("paramserver", "worker", *join, cwd=tmp_path, **env):
+            with follow(tmp_path, "clicks", *options) as command:
+                assert not stop_at(command, run, 5)["rows"]
+            assert len(list(cache.glob("datasets/*"))) == 1
+            undo = ("runs", "rollback", str(run), "--to", "3", "--exclude", "day=4/part-0.csv")
+            assert run_in_process("paramserver", *undo).returncode == 0
+            shutil.rmtree(tmp_path / "base")
+            with follow(tmp_path, "clicks", *options) as command:
+                stop_at(command, run, 7)
+    assert newest(run).file == "day=5/part-0.csv"

@@ -1,0 +1,238 @@
+"""The files of a follow run: discovery, the file log, quarantine, and the checks of a rollback."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from nodes.builtin.data import Dataset
+from nodes.builtin.data.following.config import FollowConfig
+from nodes.builtin.data.following.file_log import FileLog, FileRecord
+from nodes.builtin.data.following.folder import FileStamp, Folder, Watcher
+from nodes.builtin.driver.feed import FileFeed
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.follow_defaults import check_first_fit
+from nodes.builtin.recipe.loading import load_recipe
+from nodes.run import Cache, private_cache
+from paramserver.base import record_echo
+from paramserver.errors import BadCheckpoint, StorageFailed, UserError
+from tests.harness.command import error_line, run_in_process
+from tests.harness.follow_files import OPTIONS, clicks, deliver
+
+
+def recipe_for(events: Path, *sets: str, resumed: Recipe | None = None) -> Recipe:
+    sets = ("follow.enabled=true", "follow.settle=0", "data.label=clicked", *sets)
+    return load_recipe(events, sets=sets, resumed=resumed).config
+
+
+def start(events: Path, *sets: str) -> FileFeed:
+    """Return a new run's feed, for which a listing is always due."""
+    (run := events.parent / "run").mkdir()
+    feed = FileFeed(recipe_for(events, *sets), run)
+    feed._watcher._clock = itertools.count(1e12, 100).__next__
+    feed.fit(None)
+    feed.begin()
+    return feed
+
+
+@pytest.fixture
+def events(tmp_path: Path) -> Iterator[Path]:
+    deliver(tmp_path / "events", "0.csv", clicks(0))
+    with private_cache(tmp_path / "cache"):
+        yield tmp_path / "events"
+
+
+def drain(feed: FileFeed, after: int = 0) -> list[str]:
+    names = []
+    while (file := feed.next_file(after)) is not None:
+        assert feed.blobs[file.fingerprint].is_file()
+        names.append(file.name)
+        after = file.position
+    return names
+
+
+def test_unfinished_and_hidden_files_are_ignored(events: Path) -> None:
+    ignored = ["_SUCCESS", ".a=1.crc", "_temporary/0/a.csv", "+tmp/a.csv", "a.csv._COPYING_"]
+    for name in [*ignored, "a.tmp", "a.inprogress", "day=10/a.csv", "day=2/a.csv"]:
+        deliver(events, name, b"x")
+    (events / "latest").symlink_to("day=10")
+    os.mkfifo(events / "pipe.csv")
+    watcher = Watcher(Folder(events), FollowConfig(settle=0))
+    assert list(watcher.finished()) == ["0.csv", "day=2/a.csv", "day=10/a.csv"]
+
+
+def test_a_file_is_finished_once_it_is_unchanged_and_closed(tmp_path: Path) -> None:
+    now = 0.0
+    watcher = Watcher(Folder(tmp_path), FollowConfig(settle=5), lambda: now)
+    with (tmp_path / "stalled.csv").open("wb"):
+        for now in (0, 4, 8):
+            (tmp_path / "growing.csv").write_text("x" * int(now))
+            assert not watcher.finished()
+        now = 13
+        assert list(watcher.finished()) == ["growing.csv"]
+    now = 14
+    assert list(watcher.finished()) == ["growing.csv", "stalled.csv"]
+
+
+def test_a_listing_that_misses_a_file_does_not_reorder(monkeypatch: pytest.MonkeyPatch) -> None:
+    listings = (dict.fromkeys(names, FileStamp(1, "")) for names in ("2", "124", "1234", "1234"))
+    monkeypatch.setattr(Folder, "list", lambda _: next(listings))
+    watcher = Watcher(Folder(Path("/events")), FollowConfig(), itertools.count(0, 100).__next__)
+    watcher.finished()
+    assert "".join(watcher.finished()) == "1234"
+
+
+def test_files_are_repeated_in_the_recorded_order_and_leave_no_cache(events: Path) -> None:
+    feed = start(events)
+    cached = set((Cache.default().directory / "datasets").iterdir())
+    deliver(events, "9.csv", clicks(9))
+    assert drain(feed) == ["9.csv"]
+    deliver(events, "day=1/a.csv", clicks(2))
+    deliver(events, "1.csv", clicks(1))
+    assert drain(feed) == ["9.csv", "1.csv", "day=1/a.csv"]
+    assert set((Cache.default().directory / "datasets").iterdir()) == cached
+
+
+def test_few_users_in_the_first_file_do_not_become_a_vocabulary(events: Path) -> None:
+    feed = start(events)
+    deliver(events, "1.csv", clicks(100))
+    file = feed.next_file(0)
+    assert file is not None
+    seen = set()
+    for dataset in (feed._fitted, Dataset.open(file.fingerprint)):
+        assert dataset.schema == feed._fitted.schema
+        batch = dataset.batch(np.arange(60), *dataset.buffers(60))
+        assert batch is not None
+        seen |= {*batch.ids}
+    assert len(seen) == 20
+
+
+def test_a_dense_model_warns_of_its_vocabulary(events: Path) -> None:
+    deliver(events, "0.csv", b"city,event_id,clicked\na,1,0\nb,2,1\na,3,1\n")
+    fitted = start(events)._fitted
+    assert fitted.schema.ids is None
+    assert "'city'" in check_first_fit(recipe_for(events), fitted)[0]
+
+
+def test_defaults_suit_an_endless_run_and_outlast_the_files(events: Path) -> None:
+    recipe = recipe_for(events)
+    assert isinstance(recipe.train.learning_rate, float)
+    assert (recipe.train.epochs, recipe.data.test, recipe.early_stopping.patience) == (1, 0, None)
+    (events / "0.csv").unlink()
+    assert recipe_for(events, resumed=recipe).dump() == recipe.dump()
+
+
+def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
+    feed = start(events)
+    bad = {
+        "1-empty.csv": b"",
+        "2-header.csv": clicks(1, rows=0),
+        "3-garbage.csv": bytes(range(256)),
+        "4-schema.csv": clicks(1).replace(b"price", b"cost"),
+        "5-label.csv": clicks(1) + b"1,2,maybe\n",
+        "6-truncated.csv.gz": b"\x1f\x8b\x08",
+        "7-\udcff.csv": b"",
+    }
+    for name, content in {**bad, "8.csv": clicks(8)}.items():
+        deliver(events, name, content)
+    with record_echo() as lines:
+        assert drain(feed) == drain(feed) == ["8.csv"]
+    assert len(lines) == feed.quarantined()[0] == len(bad), lines
+    for (name, content), line in zip(bad.items(), lines, strict=True):
+        assert line.startswith(f"warning: quarantined {events / name}: ")
+        assert (events / name).read_bytes() == content
+    deliver(events, "5-label.csv", clicks(5))
+    (events / "1-empty.csv").unlink()
+    assert drain(feed) == ["8.csv", "5-label.csv"]
+    assert feed.quarantined()[0] == len(bad) - 2
+
+
+def test_an_io_error_is_not_bad_content(events: Path) -> None:
+    feed = start(events)
+    (events / "1.csv").symlink_to("/proc/self/mem")  # a regular file whose first byte is unreadable
+    with pytest.raises(StorageFailed, match=r"1\.csv"):
+        feed.next_file(0)
+    deliver(events, "1.csv", clicks(1))
+    events.rename(unmounted := events.with_name("unmounted"))
+    with pytest.raises(StorageFailed, match="events"):
+        feed.next_file(0)
+    unmounted.rename(events)
+    assert (drain(feed), feed.quarantined()) == (["1.csv"], (0, None))
+
+
+def test_a_learned_file_that_changes_is_neither_learned_nor_skipped(events: Path) -> None:
+    feed = start(events)
+    deliver(events, "1.csv", clicks(1))
+    drain(feed)
+    os.utime(events / "0.csv", (0, 0))
+    deliver(events, "1.csv", clicks(1, rows=70))
+    with record_echo() as lines:
+        assert drain(feed, 1) == drain(feed, 1) == []
+    (line,) = lines
+    assert "1.csv: has changed" in line
+    with pytest.raises(StorageFailed, match=r"--exclude 1\.csv"):
+        feed.next_file(0)
+
+
+def test_the_record_of_a_replaced_driver_is_followed(events: Path) -> None:
+    feed, other, folder = start(events), FileLog(events.parent / "run"), Folder(events)
+    deliver(events, "1.csv", clicks(1))
+    deliver(events, "2.csv", clicks(2, rows=7))
+    other.load(0)
+    assert other.append(FileRecord("2.csv", folder.list()["2.csv"], folder.read("2.csv")))
+    file = feed.next_file(0)
+    assert file is not None
+    assert (file.name, file.examples, drain(feed, 1)) == ("2.csv", 7, ["1.csv"])
+
+
+def test_damage_to_the_log_is_noticed(tmp_path: Path) -> None:
+    FileLog(tmp_path).start(FileRecord("a.csv", FileStamp(1, ""), ""))
+    with pytest.raises(BadCheckpoint, match=r"01\.json"):
+        FileLog(tmp_path).load(1)
+    (path,) = tmp_path.glob("*/*.json")
+    path.write_text(path.read_text().replace("a.csv", "b.csv"))
+    with pytest.raises(BadCheckpoint, match=r"00\.json"):
+        FileLog(tmp_path).load(0)
+
+
+def test_a_rollback_is_checked_before_it_excludes(events: Path) -> None:
+    feed = start(events)
+    for day in range(1, 6):
+        deliver(events, f"{day}.csv", clicks(day))
+    drain(feed)
+    last = feed.next_file(4)
+    assert last is not None
+    feed.quarantine(last, "the loss is NaN")
+    assert drain(feed, 4) == []
+    (events / "3.csv").unlink()
+    deliver(events, "4.csv", clicks(4).replace(b",0\n", b",1\n"))
+    before = set(events.parent.glob("run/*/*"))
+    for name, named in {"9.csv": "no such", "1.csv": "already", "2.csv": "3.csv, 4.csv"}.items():
+        with pytest.raises(UserError, match=named):
+            feed.rewind(1, [name])
+    assert set(events.parent.glob("run/*/*")) == before
+    for _ in range(2):
+        feed.rewind(1, ["3.csv", "4.csv"])
+        assert drain(feed, 1) == ["2.csv", "5.csv"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ("digits", "reads only csv"),
+        ("missing/", "missing: --follow needs"),
+        ("events/0.csv", "0.csv: --follow needs"),
+        ("events --consistency asp", "consistency"),
+        ("events --set train.solver=lbfgs", "train.solver"),
+        ("events --detach", "--detach cannot follow"),
+        ("events --output events/run", "--output"),
+    ],
+)
+def test_unsupported_combinations_are_refused(events: Path, arguments: str, named: str) -> None:
+    done = run_in_process("paramserver", "train", *arguments.split(), *OPTIONS, cwd=events.parent)
+    assert named in error_line(done, 2)
