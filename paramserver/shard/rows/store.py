@@ -134,7 +134,7 @@ class RowStore:
         return self._records.array.take(slots, axis=0)
 
     def keys(self) -> Keys:
-        """Return the distinct keys of all rows, unsorted. Keys of deleted rows may be included."""
+        """Return the distinct keys of the slots from 1 on, which may include those of deleted rows."""
         return self._keys.array[1 : self._end].copy()
 
     def reserve(self, count: int) -> None:
@@ -215,9 +215,10 @@ class RowStore:
 
         Each call continues where the previous call stopped, and wraps around after the last slot.
         """
-        start = self._sweep_at if self._sweep_at < self._end else 1
-        self._sweep_at = min(start + count, self._end)
-        records = self._records.array[start : self._sweep_at]
+        start, stop = self._sweep_at, min(self._sweep_at + count, self._end)
+        # Wrap now: if rows are added before each call, a later check would never see the end.
+        self._sweep_at = stop if stop < self._end else 1
+        records = self._records.array[start:stop]
         expired = is_expired(records) & ~is_absent(records)
         records[expired, 0] = np.nan
         self._rows -= int(np.count_nonzero(expired))
