@@ -163,3 +163,19 @@ groups:
         annotations:
           summary: Run {{ $labels.run }} makes no progress.
           description: "`paramserver status` shows what it waits for."
+
+      # The following rules are for `paramserver serve --follow`, with one job per model.
+      - alert: ParamserverServedVersionStale
+        expr: max by (job) (paramserver_predict_version_stale) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A prediction service cannot take up the newest version.
+          description: The run's output is damaged, unreachable or empty. See the service's log.
+
+      - alert: ParamserverServedVersionOld
+        expr: max by (job) (paramserver_predict_version_age_seconds) > 2 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: A prediction service answers with a version that is over two days old.
+          description: Check that files arrive, and that `paramserver train --follow` runs.

@@ -271,3 +271,30 @@ tests:
             exp_annotations:
               summary: "Run stuck makes no progress."
               description: "`paramserver status` shows what it waits for."
+
+  - name: one service with a stale and old version is enough
+    interval: 1m
+    input_series:
+      - series: 'paramserver_predict_version_stale{job="clicks", instance="a"}'
+        values: 1x20
+      - series: 'paramserver_predict_version_stale{job="clicks", instance="b"}'
+        values: 0x20
+      - series: 'paramserver_predict_version_age_seconds{job="clicks", instance="a"}'
+        values: 172200+60x20
+    alert_rule_test:
+      - { eval_time: 5m, alertname: ParamserverServedVersionStale }
+      - { eval_time: 5m, alertname: ParamserverServedVersionOld }
+      - eval_time: 15m
+        alertname: ParamserverServedVersionStale
+        exp_alerts:
+          - exp_labels: { job: clicks, severity: warning }
+            exp_annotations:
+              summary: "A prediction service cannot take up the newest version."
+              description: "The run's output is damaged, unreachable or empty. See the service's log."
+      - eval_time: 15m
+        alertname: ParamserverServedVersionOld
+        exp_alerts:
+          - exp_labels: { job: clicks, severity: warning }
+            exp_annotations:
+              summary: "A prediction service answers with a version that is over two days old."
+              description: "Check that files arrive, and that `paramserver train --follow` runs."

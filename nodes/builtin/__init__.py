@@ -46,7 +46,7 @@ if TYPE_CHECKING:
         without_operators_rate,
     )
     from nodes.builtin.driver.session import TrainingSession
-    from nodes.builtin.inference.evaluation import evaluate_model, open_forward
+    from nodes.builtin.inference.evaluation import evaluate_model, open_device, open_forward
     from nodes.builtin.inference.generation import generate
     from nodes.builtin.inference.inputs import open_inputs
     from nodes.builtin.inference.metrics_text import (
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
         format_test_summary,
         format_warnings,
     )
+    from nodes.builtin.inference.serving.follower import Follower
     from nodes.builtin.inference.serving.predictor import Predictor
     from nodes.builtin.inference.serving.service import PredictionService
     from nodes.builtin.inference.trained import TrainedModel, load

@@ -27,6 +27,7 @@ from nodes.builtin import (
     format_report,
     load,
     local_path,
+    open_device,
     open_forward,
     open_inputs,
     recipe_name,
@@ -56,6 +57,10 @@ Sql = Annotated[
     str | None, typer.Option(help="Query that derives the model's columns from `data`.")
 ]
 Device = Annotated[str, typer.Option(help="auto, cpu, gpu, numpy, or a device index or name.")]
+ModelVersion = Annotated[
+    int | None,
+    typer.Option("--version", min=1, help="A version of `train --follow`. Default: the newest."),
+]
 HostOrDevice = Annotated[
     str, typer.Option(help="numpy (float64), or auto, cpu, gpu, a device index or name (float32).")
 ]
@@ -79,6 +84,7 @@ def evaluate(
         Path | None,
         typer.Option(envvar="PARAMSERVER_DATA", help="Dataset directory on this machine."),
     ] = None,
+    version: ModelVersion = None,
 ) -> None:
     """Evaluate a trained model on labeled data.
 
@@ -87,7 +93,7 @@ def evaluate(
     """
     data = parse_path(data) if data is not None else None
     metrics = evaluate_model(
-        _load("evaluate", model, data),
+        _load("evaluate", model, data, version),
         data,
         label=label,
         header=header,
@@ -112,6 +118,7 @@ def predict(
     header: Header = None,
     sql: Sql = None,
     device: HostOrDevice = "numpy",
+    version: ModelVersion = None,
 ) -> None:
     """Predict classes with their probabilities, or regression targets.
 
@@ -125,7 +132,7 @@ def predict(
     data = parse_path(data)
     if output is not None and output.exists() and os.path.exists(data) and output.samefile(data):
         raise UserError(f"--output {output}: would overwrite the data: choose another name")
-    trained = _load("predict", model, data)
+    trained = _load("predict", model, data, version)
     trained.require_one_prediction_per_row()
     options = trained.input_options(label, header, sql)
     with (
@@ -153,31 +160,31 @@ def predict(
                 file.writelines(batch.tobytes() for batch in batches)
 
 
-def _load(command: str, model: Path, data: Path | None) -> TrainedModel:
+def _load(command: str, model: Path, data: Path | None, version: int | None) -> TrainedModel:
     """Call `load_run`, but suggest the correct command if MODEL and DATA are swapped."""
     if data is not None and model.exists() and _is_model(data) and not _is_model(model):
         right = shlex.join(["paramserver", command, str(data), str(model)])
         raise UserError(
             f"{model} is not a model, but {data} is: the model comes first, as in `{right}`"
         )
-    return load_run(model)
+    return load_run(model, version)
 
 
-def load_run(model: Path) -> TrainedModel:
-    """Load a model from a run directory or a model file.
+def load_run(model: Path, version: int | None = None) -> TrainedModel:
+    """Load a model from a run directory or a model file, or one ``version`` of a run.
 
     Raises:
         UserError: ``model`` names a recipe. The message suggests that recipe's latest run.
         ModelError: The model cannot be loaded.
     """
     if isinstance(parse_path(model), ObjectUrl):
-        return load(model)
+        return load(model, version=version)
     name = recipe_name(model)
     if (name in bundled_recipes() and not model.exists()) or model.suffix.lower() in SUFFIXES:
         run = _latest_run(name)
         hint = f"its latest run is {run}" if run else f"run `paramserver train {model}` first"
         raise UserError(f"{model} is a recipe, not a run directory: {hint}")
-    return load(model)
+    return load(model, version=version)
 
 
 def _latest_run(recipe: str) -> Path | None:
@@ -266,14 +273,20 @@ def serve(
         typer.Option(metavar="[HOST:]PORT", help="Address to listen on. Default host: loopback."),
     ] = "8000",
     device: HostOrDevice = "numpy",
+    version: ModelVersion = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Take up each new version of `train --follow`.")
+    ] = False,
 ) -> None:
     """Serve a model's predictions over HTTP, until Ctrl-C or SIGTERM.
 
     Examples:
         paramserver serve runs/NAME
         paramserver serve runs/NAME --listen 0.0.0.0:8000
+        paramserver serve runs/NAME --follow
     """
     from nodes.builtin import (
+        Follower,
         PredictionService,  # slow to import
         Predictor,
     )
@@ -283,19 +296,43 @@ def serve(
     except ValueError as error:
         raise UserError(f"--listen {listen}: {error}") from None
 
-    trained = load_run(model)
-
-    async def run(predictor: Predictor) -> Signals:
+    async def run(service: PredictionService, what: str, follower: Follower | None) -> Signals:
         stop = asyncio.Event()
         signals = Signals(lambda _: stop.set())
         signals.install()
-        async with PredictionService(predictor).listening(host, port) as address:
-            echo(f"serving {trained!r}: POST JSON rows to http://{address}/predict")
+        async with service.listening(host, port) as address:
+            echo(f"serving {what}: POST JSON rows to http://{address}/predict")
             if not is_loopback(host):
                 echo("warning: anyone who reaches this port can use the model; there is no TLS")
-            await stop.wait()
+            await (stop.wait() if follower is None else follower.run(stop))
         return signals
 
-    with open_forward(device, trained) as (forward, _):
-        signals = run_loop(run(Predictor(trained, forward)))
+    if follow:
+        if version is not None:
+            raise UserError("--follow serves the newest version: leave out --version or --follow")
+        output, service = parse_path(model), PredictionService(None)
+        _check_followable(output)
+        with open_device(device) as (engine, _):
+            what = f"the versions of {output} as they appear"
+            signals = run_loop(run(service, what, Follower(output, service, engine)))
+    else:
+        trained = load_run(model, version)
+        with open_forward(device, trained) as (forward, _):
+            service = PredictionService(Predictor(trained, forward))
+            signals = run_loop(run(service, repr(trained), None))
     signals.reraise()
+
+
+def _check_followable(output: Path) -> None:
+    """Raise `UserError` if ``output`` is a model or a run that will never have versions."""
+    from paramserver.checkpoint import newest_manifest  # slow to import
+
+    manifest = newest_manifest(output)
+    if manifest is not None and manifest.run is not None:
+        is_refused = not manifest.run.spec.follows
+    else:
+        is_refused = output.suffix == Path(MODEL_FILE).suffix or os.path.isfile(output)
+    if is_refused:
+        raise UserError(
+            f"{output} is not the output of `train --follow`: serve it without --follow"
+        )

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
         store_widths,
     )
     from paramserver.shard.rows.scan import chunk_rows, read_pinned, sorted_keys
-    from paramserver.shard.rows.store import is_absent
+    from paramserver.shard.rows.store import RowStore, is_absent
     from paramserver.shard.service import Shard
     from paramserver.shard.slice import DEMOTED, Slice
     from paramserver.shard.store import SliceStore

@@ -250,6 +250,11 @@ def test_a_follow_run_from_one_prefix_to_another(minio: Minio, tmp_path: Path) -
     minio.store.delete("live/events/day=0/a.csv")
     undo = ("runs", "rollback", str(run), "--to", "1", "--exclude", urls[1])
     assert run_in_process("paramserver", *undo).returncode == 0
-    with Running(*train, cwd=tmp_path) as running:
-        stop_at(running, run, 5)
+    serve = ("paramserver", "serve", str(run), "--follow", "--listen", "0")
+    with Running(*serve, cwd=tmp_path) as service:
+        service.wait_until(lambda: "restored from version 1" in service.stderr)
+        with Running(*train, cwd=tmp_path) as running:
+            stop_at(running, run, 5)
+        service.wait_until(lambda: "serving version 5" in service.stderr)
+    assert paramserver.load(run).version == 5
     assert newest(run).file == "day=2/a.csv"

@@ -15,7 +15,7 @@ from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.driver.task import RecipeTask
-from nodes.builtin.models.file import DATA_KEY
+from nodes.builtin.inference.versions import write_checkpoint_model
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import (
     ENV_ALIASES,
@@ -29,7 +29,7 @@ from nodes.run import (
     restore_settings,
     stored_settings,
 )
-from paramserver.base import Floats, content_hash
+from paramserver.base import Floats
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, ObjectUrl, parse_location
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training import Plan
@@ -89,14 +89,10 @@ def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> No
     """
     from nodes.builtin.solvers.distributed.state import SolverState  # only solvers need it
 
-    recipe, info = stored_recipe(checkpoint), checkpoint.read(MODEL_INFO_FILE)
-    # Building and saving a model needs the dataset's manifest, but none of its blocks.
-    task = RecipeTask(recipe, Dataset.open(content_hash(info), lambda _: info))
-    if len(weights) != task.model.size:
-        raise BadCheckpoint(f"checkpoint {checkpoint.directory} does not match its recipe's model")
+    stored_recipe(checkpoint)  # explains a checkpoint without a recipe
     if (state := SolverState.read(checkpoint)) is not None:
         weights = state.best_weights(weights)
-    task.save(path, weights, {DATA_KEY: checkpoint.spec.data_fingerprint})
+    write_checkpoint_model(checkpoint, path, weights)
 
 
 def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) -> None:

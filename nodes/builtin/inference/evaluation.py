@@ -34,6 +34,7 @@ from paramserver.errors import UserError
 from paramserver.monitor import with_row_progress
 from paramserver.training import RESULT_FILE
 from paramserver_kernels.device.selection import select_cpu, select_device
+from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.factory import open_engine
 
 LabeledData = str | Path | DataFrame | Sequence[Any]
@@ -70,6 +71,7 @@ def evaluate_model(
     Returns:
         ``model``, ``data``, ``device``, ``task``, ``rows``, ``warnings``, and the metrics of
         `nodes.builtin.inference.metrics.compute_metrics`. Each position of a sequence counts as a row.
+        A version of a run also has its number, as ``version``.
 
     Raises:
         DataError: The data is invalid or does not match the model.
@@ -111,6 +113,7 @@ def evaluate_model(
     weighted = isinstance(train, dict) and train.get("class_weights") is not None
     return {
         "model": str(trained.path),
+        **({} if trained.version is None else {"version": trained.version}),
         "data": str(data) if isinstance(data, str | Path) else None,
         "device": name,
         "task": schema.task,
@@ -184,12 +187,22 @@ def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[In
 
 @contextlib.contextmanager
 def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
-    """Open the device that matches `select` for inference with `trained`.
+    """Call `open_device`, and yield the forward pass of `trained` in place of the engine."""
+    with open_device(select) as (engine, name):
+        if engine is None:
+            yield None, name
+        else:
+            yield EngineForward(engine, trained.model, trained.weights, trained.tables), name
+
+
+@contextlib.contextmanager
+def open_device(select: str) -> Iterator[tuple[Engine | None, str]]:
+    """Open the device that matches `select` for inference.
 
     "auto" means the CPU here, because only training gives a GPU the trial that checks its results.
 
     Yields:
-        The forward pass (None for NumPy on the host) and the device's name.
+        The engine (None for NumPy on the host) and the device's name.
     """
     info = select_cpu() if select.strip().lower() == "auto" else select_device(select)
     echo(f"device: {info}")
@@ -198,7 +211,7 @@ def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward |
         return
     engine = open_engine(str(info.index))
     try:
-        yield EngineForward(engine, trained.model, trained.weights, trained.rows), info.name
+        yield engine, info.name
     finally:
         engine.close()
 

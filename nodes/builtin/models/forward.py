@@ -41,6 +41,16 @@ class RowLookup(Protocol):
         """Return the row of each id, as an array [ids, dim]. An id without a row gets zeros."""
 
 
+class RowTable(RowLookup, Protocol):
+    """The sparse table of a trained model, which also knows which ids it has."""
+
+    def contains(self, ids: npt.NDArray[np.int64], /) -> npt.NDArray[np.bool_]:
+        """Return a mask of the ids that have a row."""
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+
+
 class HostForward:
     """A `Forward` that runs in NumPy. It keeps no activations between calls, so it is thread-safe.
 
@@ -61,9 +71,13 @@ class HostForward:
         self._model = model
         self._engine = Float64Engine()
         self._weights = Parameters(model, self._engine.empty((model.size,)))
-        self._engine.upload(self._weights.flat, weights)
+        self.set_weights(weights)
         self._rows = model.max_batch_rows(MAX_BATCH_ROWS)
         self._plan = lru_cache(PLAN_CACHE_SIZE)(partial(plan_activations, model, training=False))
+
+    def set_weights(self, weights: Floats) -> None:
+        """Replace the dense weights, float32 [model.size]. No forward pass may run meanwhile."""
+        self._engine.upload(self._weights.flat, weights)
 
     def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
         """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""
@@ -105,8 +119,12 @@ class EngineForward:
             engine, model, plan_activations(model, self._rows, training=False)
         )
         self._weights = Parameters(model, engine.empty((model.size,)))
-        engine.upload(self._weights.flat, weights)
-        engine.wait()
+        self.set_weights(weights)
+
+    def set_weights(self, weights: Floats) -> None:
+        """Replace the dense weights, float32 [model.size]. No forward pass may run meanwhile."""
+        self._engine.upload(self._weights.flat, weights)
+        self._engine.wait()
 
     def __call__(self, x: Floats, ids: IdBatch | None = None) -> Doubles:
         """Return the outputs [rows, width] for preprocessed examples `x` [rows, inputs]."""

@@ -19,7 +19,7 @@ from nodes.cli.runs.selection import RUN_HELP, Run, call, find, parse_run, resol
 from nodes.cli.train import Foreground, foreground
 from nodes.run import CheckpointConfig, parse_path, upload_run
 from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity, run_loop
-from paramserver.checkpoint import ObjectUrl, export_model, load_latest
+from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
 from paramserver.cli import ClusterOptions, ClusterTarget, Json, confirm_deletion, print_result
 from paramserver.config import PeerConfig, RunSpec, parse_strict
 from paramserver.errors import UserError, error_class
@@ -139,13 +139,19 @@ def export(
     output: Annotated[
         Path | None, typer.Option("--output", help="A new file. Default: RUN/step-N.safetensors.")
     ] = None,
+    version: Annotated[
+        int | None,
+        typer.Option(
+            "--version", min=1, help="A version of `train --follow`. Default: the newest."
+        ),
+    ] = None,
     json_: Json = False,
 ) -> None:
     """Write the model file of a run's newest checkpoint, or of a given one, and print its path.
 
     The run may be in progress, or may have been killed. Neither a cluster nor the training data is
     needed. For a run in an object store, the file goes to the current directory by default.
-    Download a detached run first.
+    Download a detached run first. The default name of a version is version-N.safetensors.
 
     Examples:
         paramserver runs export runs/NAME
@@ -153,12 +159,15 @@ def export(
     from nodes.builtin import save_recipe_model
     from nodes.frameworks import export_script_model
 
-    checkpoint = load_latest(
-        parse_path(run) if "/" in run or Path(run).is_dir() else parse_run(run)[1]
-    )
+    location = parse_path(run) if "/" in run or Path(run).is_dir() else parse_run(run)[1]
+    checkpoint = load_latest(location) if version is None else VersionReader(location).open(version)
+    # After a rollback, several versions have the same step.
+    unit, number = "step", checkpoint.step
+    if checkpoint.version is not None:
+        unit, number = "version", checkpoint.version.number
     # The default is never the run's own model file, which stands for a run that has ended.
     home = Path() if isinstance(checkpoint.home, ObjectUrl) else checkpoint.home
-    path = parse_path(output or home / f"step-{checkpoint.step}.safetensors")
+    path = parse_path(output or home / f"{unit}-{number}.safetensors")
     if isinstance(path, ObjectUrl) or path.is_dir() or not path.parent.is_dir():
         raise UserError(f"--output: {path} is not a file in an existing local directory")
     if path.suffix != ".safetensors":
@@ -169,7 +178,7 @@ def export(
         export_script_model(checkpoint, path)
     else:
         run_loop(export_model(checkpoint, path, save_recipe_model))
-    source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step}
+    source = {"checkpoint": str(checkpoint.directory), "step": checkpoint.step, unit: number}
     print_result({"model_file": str(path), **source}, [str(path)], json_=json_)
 
 

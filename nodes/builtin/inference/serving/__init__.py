@@ -2,5 +2,6 @@
 
 Start with `service.PredictionService`, which has the endpoints and their limits. It passes requests to
 `batching.Batcher`, which groups them, and `predictor.Predictor` computes each group in one forward
-pass. The status pages of a cluster are served by `paramserver.monitor` instead.
+pass. With ``--follow``, `follower.Follower` reads each new version of a run into a `live_model`.
+The status pages of a cluster are served by `paramserver.monitor` instead.
 """

@@ -6,9 +6,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
 
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.inference.serving.predictor import Outcome, Predictor, Rows
+
+T = TypeVar("T")
 
 ITERATIONS_PER_REQUEST = 3
 """The number of event loop iterations that a request needs from its socket to `Batcher.submit`."""
@@ -22,12 +25,16 @@ class Batcher:
     requests.
 
     Args:
-        predictor: Computes the batches.
+        predictor: Computes the batches. The attribute of this name may be replaced at any time, and
+            may be None until the first request.
         on_batch: Called after each batch with its number of rows and its unusual values.
     """
 
-    def __init__(self, predictor: Predictor, on_batch: Callable[[int, ValueCounts], None]) -> None:
-        self._predictor, self._on_batch = predictor, on_batch
+    def __init__(
+        self, predictor: Predictor | None, on_batch: Callable[[int, ValueCounts], None]
+    ) -> None:
+        self.predictor, self._on_batch = predictor, on_batch
+        self._thread = ThreadPoolExecutor(1, "predict")
         self._queue: deque[tuple[Rows, asyncio.Future[Outcome]]] = deque()
         self._arrived = asyncio.Event()
 
@@ -38,18 +45,23 @@ class Batcher:
         self._arrived.set()
         return future
 
+    async def between_batches(self, call: Callable[[], T]) -> T:
+        """Return the result of a blocking call, during which no request is being computed."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, call)
+
     async def run(self) -> None:
         """Compute batches until canceled. An unexpected error fails only its batch's futures."""
         loop = asyncio.get_running_loop()
-        with ThreadPoolExecutor(1, "predict") as thread:
+        with self._thread:
             while True:
                 await self._wait_for_requests()
-                if not (batch := self._next_batch()):
+                assert self.predictor is not None
+                if not (batch := self._next_batch(self.predictor.batch_rows)):
                     continue
                 requests, counts = [rows for rows, _ in batch], ValueCounts()
                 try:
                     outcomes = await loop.run_in_executor(
-                        thread, self._predictor.predict, requests, counts
+                        self._thread, self.predictor.predict, requests, counts
                     )
                 except Exception as error:
                     for _, future in batch:
@@ -73,9 +85,8 @@ class Batcher:
             if len(self._queue) == count:
                 return
 
-    def _next_batch(self) -> list[tuple[Rows, asyncio.Future[Outcome]]]:
+    def _next_batch(self, room: int) -> list[tuple[Rows, asyncio.Future[Outcome]]]:
         batch: list[tuple[Rows, asyncio.Future[Outcome]]] = []
-        room = self._predictor.batch_rows
         while self._queue and (not batch or len(self._queue[0][0]) <= room):
             rows, future = self._queue.popleft()
             if not future.done():

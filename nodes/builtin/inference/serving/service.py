@@ -28,6 +28,8 @@ from paramserver.config import is_loopback, join_address
 from paramserver.errors import UserError
 from paramserver.monitor import HttpServer, connection_limit, is_allowed_host, listen
 
+NAMESPACE = "paramserver_predict"
+"""The prefix of the metrics."""
 MAX_BODY_BYTES = 16 << 20
 MAX_PENDING_BYTES = 64 << 20
 """The total size of the request bodies that have arrived and are not yet answered."""
@@ -51,16 +53,19 @@ class PredictionService:
     """Serves ``POST /predict`` and ``GET /model``, ``/livez``, ``/readyz`` and ``/metrics``.
 
     Args:
-        predictor: Computes the predictions.
+        predictor: Computes the predictions. With None, the service is ready once `batcher` has one.
+
+    Attributes:
+        batcher: Runs the predictor.
+        registry: The metrics.
     """
 
-    def __init__(self, predictor: Predictor) -> None:
-        self._predictor = predictor
+    def __init__(self, predictor: Predictor | None) -> None:
         self._pending_bytes = 0
         self._check_host = True
-        self._registry = registry = CollectorRegistry()
+        self.registry = registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        options: dict[str, Any] = {"namespace": "paramserver_predict", "registry": registry}
+        options: dict[str, Any] = {"namespace": NAMESPACE, "registry": registry}
         self._requests = Counter("requests", "Requests by HTTP status.", ["status"], **options)
         self._successes = self._requests.labels(200)
         self._latency = Histogram(
@@ -72,7 +77,13 @@ class PredictionService:
             "unusual_values", "Values unlike those in training.", ["column", "reason"], **options
         )
         self._logged: set[tuple[str, str]] = set()
-        self._batcher = Batcher(predictor, self._observe)
+        self.batcher = Batcher(predictor, self._observe)
+
+    @property
+    def _predictor(self) -> Predictor:
+        if self.batcher.predictor is None:
+            raise _Refusal(503, "no version of the model is loaded yet: try again")
+        return self.batcher.predictor
 
     def _observe(self, rows: int, counts: ValueCounts) -> None:
         """Update the metrics after a batch, and log the first unusual value of a column and reason."""
@@ -100,7 +111,7 @@ class PredictionService:
         self._check_host = is_loopback(host)
         sock = await listen(host, port, "predictions", "give --listen another address")
         listener = await asyncio.get_running_loop().create_server(server, sock=sock)
-        batching = asyncio.create_task(self._batcher.run())
+        batching = asyncio.create_task(self.batcher.run())
         try:
             yield join_address(*listener.sockets[0].getsockname()[:2])
         finally:
@@ -126,12 +137,14 @@ class PredictionService:
         match request.method, request.path:
             case "POST", "/predict":
                 return await self._predict(request)
+            case "GET" | "HEAD", "/readyz" if self.batcher.predictor is None:
+                return web.Response(status=503, text="not ready: no version is loaded yet\n")
             case "GET" | "HEAD", "/livez" | "/readyz":
                 return web.Response(text="ok\n")
             case "GET" | "HEAD", "/" | "/model":
                 return web.json_response(self._predictor.describe())
             case "GET" | "HEAD", "/metrics":
-                body = generate_latest(self._registry)
+                body = generate_latest(self.registry)
                 return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
             case _, "/predict":
                 raise _Refusal(405, "method not allowed: POST rows as JSON")
@@ -145,7 +158,7 @@ class PredictionService:
             rows = document if isinstance(document, list) else [document]
             if len(rows) > (limit := self._predictor.max_rows):
                 raise _Refusal(413, f"{len(rows):,} rows: send at most {limit:,} per request")
-            outcome = await self._batcher.submit(rows)
+            outcome = await self.batcher.submit(rows)
         finally:
             self._pending_bytes -= len(body)
         if isinstance(outcome, UserError):
