@@ -24,7 +24,7 @@ MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
     *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
-    *("lan", "slowlink"),
+    *("live", "lan", "slowlink"),
 )
 SUITES: dict[str, Suite] = {
     module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE

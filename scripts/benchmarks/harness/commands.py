@@ -79,7 +79,7 @@ class Command:
             if value := condition():
                 return value
             if has_failed:
-                raise self._error(what)
+                raise self.error(what)
             await asyncio.sleep(POLL_INTERVAL)
 
     async def until_logged(self, pattern: str) -> re.Match[str]:
@@ -96,9 +96,10 @@ class Command:
             out, _ = await asyncio.wait_for(self.process.communicate(), RUN_TIMEOUT)
             if self.process.returncode == 0:
                 return dict(json.loads(out))
-        raise self._error("succeed")
+        raise self.error("succeed")
 
-    def _error(self, what: str) -> NotReady:
+    def error(self, what: str) -> NotReady:
+        """Return the error for a process that did not do ``what``, with the end of its log."""
         code = self.process.returncode
         cause = f"within {RUN_TIMEOUT:g} s" if code is None else f"(exit code {code})"
         tail = " | ".join(self.log.read_text(errors="replace").splitlines()[-4:])
