@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from paramserver.checkpoint.calls import StorageCalls
-from paramserver.checkpoint.manifest import Version, slice_file_name
+from paramserver.checkpoint.manifest import Version, encode_manifest, slice_file_name
 from paramserver.checkpoint.messages import StoredSlice, WriteSlices
 from paramserver.checkpoint.retention import SECONDS_PER_DAY, Retention
 from paramserver.checkpoint.runs import chains
@@ -33,6 +33,9 @@ from paramserver.shard.rows import changes, scan
 from paramserver.shard.rows.partition import RowMemory, RowPartition, lacks_row
 from paramserver.shard.rows.update import RowGradients, RowUpdate
 from paramserver.shard.table import ShardTable
+from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.stored import MANIFEST_FILE
+from paramserver.training.detached.writer import adopt_checkpoint
 from tests.harness.checkpoints import DAMAGE, manifest_path
 
 ROWS = RowsSpec(dim=4, admit_after=2, expire_after=8)
@@ -238,3 +241,17 @@ async def test_a_copy_in_another_log_is_self_contained(trainer: Trainer, tmp_pat
         assert [one.version for one in reader.list()] == [source.version]
         assert on_disk(load_latest(other)) == on_disk(source)
         shutil.rmtree(other)
+
+
+async def test_a_download_has_the_inherited_files(trainer: Trainer, tmp_path: Path) -> None:
+    *_, last = [await trainer.learn() for _ in range(4)]
+    target = tmp_path / "download"
+    (target / MANIFEST_FILE).parent.mkdir(parents=True)
+    (target / MANIFEST_FILE).write_bytes(encode_manifest(last.manifest))
+
+    async def request(message: Any, into: list[memoryview]) -> None:
+        into[0][:] = (last.directory.parent / message.folder / message.name).read_bytes()
+
+    await StoredRuns._download_checkpoint(mock.Mock(_request=request), "run", target)
+    adopt_checkpoint(target, RunLog(open_log(target)))
+    assert on_disk(load_latest(target)) == on_disk(last)
