@@ -14,7 +14,7 @@ import pytest
 
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.manifest import Version, encode_manifest, slice_file_name
-from paramserver.checkpoint.messages import StoredSlice, WriteSlices
+from paramserver.checkpoint.messages import SliceFile, StoredSlice, WriteSlices
 from paramserver.checkpoint.retention import SECONDS_PER_DAY, Retention
 from paramserver.checkpoint.runs import chains
 from paramserver.checkpoint.runs.checkpointer import Checkpointer
@@ -255,3 +255,12 @@ async def test_a_download_has_the_inherited_files(trainer: Trainer, tmp_path: Pa
     await StoredRuns._download_checkpoint(mock.Mock(_request=request), "run", target)
     adopt_checkpoint(target, RunLog(open_log(target)))
     assert on_disk(load_latest(target)) == on_disk(last)
+
+
+def test_a_slice_that_was_written_in_full_inherits_nothing() -> None:
+    dense, old, changed, full = (SliceFile(size, "", 0, 0) for size in range(4))
+    parent = mock.Mock(folder="parent", chain=(), slices=[StoredSlice(1, 1, [dense, old])] * 2)
+    written = StoredSlice(2, 2, [dense, changed], True), StoredSlice(2, 2, [dense, full])
+    (tracked, failed_over), chain = chains.extend(parent, written)
+    assert tracked.files == [dense, old._replace(age=1), changed]
+    assert (failed_over.files, chain) == ([dense, full], ("parent",))
