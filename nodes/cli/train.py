@@ -250,7 +250,9 @@ def _print_result(result: Result) -> None:
             read_validation(Path(result.output) / BEST_FILE) if result.output is not None else None
         )
         where = ""
-        if result.restored_epoch is not None:
+        if result.restored_epoch == 0:
+            where = "; no epoch improved on model.weights, so the model has those weights"
+        elif result.restored_epoch is not None:
             where = f"; the model has the weights of epoch {result.restored_epoch}"
         elif kept is not None:
             stale = kept["epoch"] != best["epoch"]  # the disk was full or the driver was down

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.runs.chains import read_rows, read_weights
     from paramserver.checkpoint.runs.checkpointer import Checkpointer
     from paramserver.checkpoint.runs.export import ModelExport, export_model
+    from paramserver.checkpoint.runs.optimizer_state import OptimizerState
     from paramserver.checkpoint.runs.run_log import RunLog, digest_of
     from paramserver.checkpoint.runs.saved import (
         BEST_FILE,

@@ -60,7 +60,9 @@ if TYPE_CHECKING:
         RowPartition,
         RowSnapshot,
         ages,
+        counter_stores,
         lacks_row,
+        stamp,
         store_widths,
     )
     from paramserver.shard.rows.scan import chunk_rows, read_pinned, sorted_keys

@@ -135,3 +135,25 @@ def test_fine_tuning_is_refused(tmp_path: Path) -> None:
     estimator = Classifier(settings={"model.weights": str(base.path)})
     with pytest.raises(ValueError, match="trains from scratch"):
         estimator.fit(pd.DataFrame({"x": np.arange(20)}), [0, 1] * 10)
+
+
+def test_a_column_that_is_left_out_is_a_warning(rng: np.random.Generator) -> None:
+    x = pd.DataFrame({"index": rng.integers(50, 9000, 100), "noise": rng.normal(size=100)})
+    with pytest.warns(UserWarning, match="left out: column 'index'") as caught:
+        Regressor(epochs=1).fit(x, x["index"] / 1000)
+    assert [warning.filename for warning in caught] == [__file__]
+
+
+def test_ids_get_rows_that_the_learning_rate_does_not_reach(rng: np.random.Generator) -> None:
+    x = pd.DataFrame(
+        {"visitorid": np.arange(12_000) % 1500, "ad_idx": rng.integers(50, size=12_000)}
+    )
+    with pytest.warns(UserWarning, match="model.layers.0.optimizer.learning_rate"):
+        fitted = Classifier(epochs=1, learning_rate=1e-9).fit(x, rng.integers(2, size=12_000))
+    assert len(fitted.model_.rows["linear"]) == 1550
+
+
+def test_multiple_labels_may_be_a_sparse_matrix(rng: np.random.Generator) -> None:
+    x = rng.normal(size=(60, 4))
+    fitted = Classifier(epochs=1).fit(x, csr_array(x[:, :3] > 0, dtype=int))
+    assert fitted.predict(x).shape == (60, 3)

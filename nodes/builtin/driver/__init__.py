@@ -8,6 +8,7 @@ and is done in `nodes.run`. Start reading at `session`, and then read `task`.
     feed           hands the files of `--follow` to the driver, and sets bad ones aside
     peer_count     chooses how many local peers pay for a model
     resume         checks that a checkpoint matches the recipe and the data
+    continuation   decides which optimizer state a warm start keeps
     sanity_checks  warns of suspicious data, and suggests a learning rate after divergence
     best_weights   restores the weights of the best validation
     library        `paramserver.train`, `paramserver.Runner` and `paramserver.evaluate`

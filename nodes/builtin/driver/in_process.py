@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import secrets
 import tempfile
+import warnings
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data.readers.in_memory import InMemoryData
+from nodes.builtin.data.tabular.model_inputs import load_pipeline
 from nodes.builtin.driver.library import Runner
+from nodes.builtin.driver.sanity_checks import find_dense_only_keys
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.worker.backend import RecipeBackend
 from nodes.run import Peers, driver_config, flatten, private_cache
-from paramserver.base import new_identity, suppress_echo
+from paramserver.base import new_identity, record_echo, suppress_echo
 from paramserver.errors import ConfigurationError
 from paramserver.monitor import RunPage
 from paramserver.peer import LOOPBACK, Peer
@@ -54,11 +57,15 @@ class _Runner(Runner):
 
 
 def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
-    """Train like `paramserver.train` with one peer, but print nothing and leave no files behind."""
+    """Train like `paramserver.train` with one peer, but print nothing and leave no files behind.
+
+    Warnings, and notices about the data's columns, are issued as `UserWarning` instead.
+    """
     with tempfile.TemporaryDirectory(prefix="paramserver-fit-") as name:
         directory, overrides = Path(name), {"cluster.peers": 1, **overrides}
         with (
             suppress_echo(),
+            record_echo() as lines,
             private_cache(directory / "cache"),
             _Runner(data=data, output=directory / "run", progress=False, **overrides) as runner,
         ):
@@ -67,4 +74,11 @@ def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
                 raise ConfigurationError(
                     "model.weights: an estimator trains from scratch: fine-tune with paramserver.train"
                 )
-            return runner.train().model  # it outlives its file
+            trained = runner.train().model  # it outlives its file
+    notices = [line.removeprefix("warning: ") for line in lines if line.startswith("warning: ")]
+    if trained.schema.tabular is not None:
+        notices += load_pipeline(trained.schema.tabular).notes
+    notices += find_dense_only_keys(trained.model.config, overrides)
+    for notice in dict.fromkeys(notices):
+        warnings.warn(notice, stacklevel=4)  # at the call of an estimator's `fit`
+    return trained

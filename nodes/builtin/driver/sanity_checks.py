@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import numpy as np
@@ -10,7 +11,9 @@ import numpy as np
 from nodes.builtin.data import Dataset
 from nodes.builtin.inference.metric_state import cross_entropy
 from nodes.builtin.models import Model
+from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.forward import HostForward
+from nodes.builtin.models.layer_config import SPARSE_TYPES
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.builtin.recipe.config import TrainConfig
 from nodes.errors import DataError
@@ -22,6 +25,12 @@ from paramserver.training import MAX_PROBED_PARAMETERS, RowReader
 SAMPLE_ROWS = 64
 """Number of training rows on which `sample_loss` is measured."""
 MAX_LISTED_NAMES = 5
+ROW_OPTIMIZER_KEYS = {
+    "optimizer": "name",
+    **{key: key for key in ("learning_rate", "warmup", "beta1", "beta2", "epsilon")},
+    **{key: key for key in ("weight_decay", "l1")},
+}
+"""The keys of `train` that do not reach sparse rows, with their equivalents in a layer's optimizer."""
 
 
 def untrained_loss(
@@ -166,6 +175,25 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
         f"the learning rate stays at {rate.end:g} after {rate.steps:,} of {steps:,} steps: "
         f"--set train.learning_rate.steps={steps} stretches its schedule"
     ]
+
+
+def find_dense_only_keys(model: ModelConfig, keys: Iterable[str]) -> list[str]:
+    """Return a warning for each given key of `train` that does not reach a model's sparse rows."""
+    layers = model.layers
+    sparse = [index for index, layer in enumerate(layers) if layer.type in SPARSE_TYPES]
+    reach = "the bias" if len(sparse) == len(layers) else "the dense weights"
+    lines, keys = [], list(keys)
+    for key in keys:
+        section, _, rest = key.partition(".")
+        if section == "train" and (name := ROW_OPTIMIZER_KEYS.get(rest.partition(".")[0])):
+            others = [f"model.layers.{index}.optimizer.{name}" for index in sparse]
+            if others and set(others).isdisjoint(keys):
+                how = ' (with the optimizer "ftrl")' if name == "l1" else ""
+                lines.append(
+                    f"{key}: applies only to {reach} of this model; for the weights of its "
+                    f"ids, use {join_first(others)}{how}"
+                )
+    return lines
 
 
 def _constant_label(dataset: Dataset) -> str | None:

@@ -266,11 +266,14 @@ class TrainingSession(Session[RecipeTask]):
         notes = [*(f"warning: {line}" for line in warnings), *check_reserved_gpus(recipe)]
         plan = task.plan(result.run, self._join)
         if recipe.model.weights is not None and checkpoint is None:
+            from nodes.builtin.driver.continuation import continue_state  # slow to import
+
             weights = pretraining.initial_weights(recipe.seed)
             note, rows = warm_start(model, recipe.model.weights, weights, dataset.schema)
-            notes.append(note)
+            state, kept = continue_state(task, recipe.model.weights, weights, rows)
+            notes += [note, kept]
             task.start_from(weights)
-            plan = replace(plan, weights=weights, rows=rows)
+            plan = replace(plan, weights=weights, rows=rows, state=state)
         if checkpoint is not None:
             plan = resume_plan(checkpoint, plan)
             notes += describe_changes(stored_recipe(checkpoint), recipe, local=local)

@@ -34,12 +34,13 @@ class Estimator(BaseEstimator):
 
     ``fit`` trains on one peer in the calling process, prints nothing and leaves no files behind. It
     raises `ValueError` for invalid data or parameters, and otherwise the errors of `paramserver.train`.
+    Each notice about the data or the parameters, such as a column that is left out, is a `UserWarning`.
 
     Args:
         hidden_layer_sizes: The number of units in each hidden layer; ``()`` gives a linear model.
         epochs: The value of ``train.epochs``.
         batch_size: The value of ``train.batch_size``.
-        learning_rate: The value of ``train.learning_rate``.
+        learning_rate: The value of ``train.learning_rate``, which applies only to dense weights.
         device: The value of ``device.select``. NumPy has no kernels to compile; use "auto" for OpenCL.
         settings: Any other recipe keys, such as ``{"train.l1": 0.0}``.
         random_state: The run's seed, or a `numpy.random.RandomState` from which it is drawn.
@@ -86,6 +87,8 @@ class Estimator(BaseEstimator):
         )
         if self._input != "frame":
             X = check_array(X, input_name="X", estimator=self, **_ARRAYS)
+        if is_sparse_matrix(y):  # as `MultiLabelBinarizer` can return it
+            y = y.toarray()
         y = check_array(
             y, input_name="y", estimator=self, ensure_2d=False, dtype=None, ensure_min_samples=2
         )

@@ -38,7 +38,14 @@ SPARSE_TYPES: frozenset[LayerType] = frozenset(
     {"sparse_linear", "factorization_machine", "embedding_bag", "sparse_embedding"}
 )
 """The layers that read an example's ids. Each has one sparse table."""
-ROW_KEYS = {"optimizer", "init_scale", "admit_after", "max_candidates", "expire_after"}
+ROW_KEYS = {
+    "optimizer",
+    "gradient_reduction",
+    "init_scale",
+    "admit_after",
+    "max_candidates",
+    "expire_after",
+}
 """The keys of a sparse layer that are passed on to the `RowsSpec` of its table."""
 
 COMMON_KEYS = ("type", "name", "inputs", "frozen")
@@ -262,6 +269,8 @@ class LayerConfig(Section):
         optimizer: The `SparseOptimizer` of the layer's rows, such as `{ name = "ftrl", l1 = 1e-4 }`.
             Defaults to AdaGrad with a learning rate of 0.1. The `train` section's optimizer, weight
             decay and clipping apply only to dense weights, including a sparse layer's bias.
+        gradient_reduction: Whether that optimizer gets the `"mean"` (the default) or the `"sum"` of the
+            gradients of a minibatch's examples. Use `"sum"` if the minibatches differ in size.
         init_scale: The weights of a new row are drawn uniformly from `[-init_scale, init_scale]`.
             Defaults to 0.01, or to 0 if the rows hold only linear weights.
         admit_after: An id gets a row once this many steps have contained it. Defaults to 1.
@@ -322,6 +331,7 @@ class LayerConfig(Section):
     pooling: Literal["sum", "mean"] | None = None
     length: _Width | None = None
     optimizer: SparseOptimizer | None = None
+    gradient_reduction: Literal["mean", "sum"] | None = None
     init_scale: float | None = None
     admit_after: int | None = None
     max_candidates: int | None = None

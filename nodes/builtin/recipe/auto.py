@@ -103,7 +103,10 @@ def infer_recipe(
     else:
         data["sparse"], patience = True, sparse_defaults.PATIENCE
         measured = sparse_defaults.IdSize.of(dataset)
-        document = sparse_defaults.sparse_recipe(measured, recipe.train, own_model=own_model)
+        continues = base is not None and base.schema.ids is not None
+        document = sparse_defaults.sparse_recipe(
+            measured, recipe.train, own_model=own_model, continues=continues
+        )
         if choose:
             _announce_sparse(config, dataset.schema)
     if len(dataset.validation) and not solves:

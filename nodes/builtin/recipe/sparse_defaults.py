@@ -26,6 +26,10 @@ from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES
 
 BATCH_RANGE, LARGE_BATCH = (32, 1024), 4096
 MAX_EPOCHS = 15
+CONTINUED_EPOCHS = 3
+"""The most epochs of a warm start. Further passes over one day's data would outweigh all earlier data,
+and that day has too few validation rows for early stopping to notice.
+"""
 PATIENCE = 3
 """The patience of early stopping. It is short because the weights of rare ids overfit quickly."""
 RATE_SCALE = 0.35
@@ -34,6 +38,13 @@ PRIOR = {"classification": 2.0, "regression": 16.0, "multilabel": 2.0}
 """The number of examples whose squared gradients AdaGrad's accumulator starts with, by task.
 
 Without this prior, the first example with an id would move that id's weight by the full learning rate.
+"""
+USUAL_EPOCHS = 6
+"""The number of epochs that `RATE_SCALE` and `PRIOR` suit for two classes.
+
+Seeing each example k times multiplies AdaGrad's gradients by k, and its accumulator too. A single
+pass therefore gets as far with sqrt(k) times the rate and a k-th of the prior. A number, or one of many
+classes, tells more per example, and does better in a single pass without that correction.
 """
 EMBEDDING_UNITS, EMBEDDING_RATE = 16, 0.02
 SAMPLE_ROWS = 1024
@@ -63,7 +74,9 @@ class IdSize:
         return cls(DataSize.of(dataset), max(len(ids.values) / count, 1.0), norm or 1.0)
 
 
-def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[str, Any]:
+def sparse_recipe(
+    size: IdSize, given: TrainConfig, *, own_model: bool, continues: bool = False
+) -> dict[str, Any]:
     """Return the default `model` and `train` sections of a recipe for a dataset that has ids.
 
     The model is linear in the ids. If there are dense features too, the model also has a network that
@@ -75,27 +88,29 @@ def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[
             that the user set there are kept.
         own_model: True if the user has supplied a model, which will replace the model that this
             function chooses.
+        continues: True if training starts from the rows of a trained model.
     """
     dense = size.dense
-    chosen = _schedule(size, given)
+    chosen = _schedule(size, given, continues=continues)
     train = default_training(dense, given.model_copy(update=chosen), own_model=own_model)
     # Each entry moves the output by the rate times its value; more classes need larger logits.
     classes = dense.outputs if dense.task == "classification" else 2
     rate = RATE_SCALE * math.sqrt(math.log2(max(classes, 2))) / size.norm
-    # The shards see the mean gradient of a minibatch.
-    prior = PRIOR[dense.task] * size.norm**2 / size.entries / chosen["batch_size"] ** 2
+    prior = PRIOR[dense.task] * size.norm**2 / size.entries
     prior /= dense.outputs**2 if dense.task == "multilabel" else 1  # a mean over the classes
+    is_binary = (dense.task, dense.outputs) == ("classification", 2)
+    repeats = USUAL_EPOCHS if is_binary and chosen["epochs"] == 1 else 1
 
     def adagrad(rate: float) -> dict[str, Any]:
-        keys = {"learning_rate": rate, "initial_accumulator": prior}
-        return {"name": "adagrad"} | {key: round_setting(value) for key, value in keys.items()}
+        keys = {"learning_rate": rate * math.sqrt(repeats), "initial_accumulator": prior / repeats}
+        optimizer = {"name": "adagrad"} | {key: round_setting(value) for key, value in keys.items()}
+        # Later data may come in smaller minibatches, whose mean would give each example more weight.
+        return {"optimizer": optimizer, "gradient_reduction": "sum"}
 
-    layers: list[dict[str, Any]] = [
-        {"name": "linear", "type": "sparse_linear", "optimizer": adagrad(rate)}
-    ]
+    layers: list[dict[str, Any]] = [{"name": "linear", "type": "sparse_linear", **adagrad(rate)}]
     if not dense.features:
         return {"model": {"layers": layers}, "train": train | {"l1": 0.0}}
-    bag = {"type": "embedding_bag", "units": EMBEDDING_UNITS, "optimizer": adagrad(EMBEDDING_RATE)}
+    bag = {"type": "embedding_bag", "units": EMBEDDING_UNITS, **adagrad(EMBEDDING_RATE)}
     layers += [
         {"name": "embeddings", **bag},
         {"type": "concatenate", "inputs": ["embeddings", "input"]},
@@ -106,7 +121,7 @@ def sparse_recipe(size: IdSize, given: TrainConfig, *, own_model: bool) -> dict[
     return {"model": {"layers": layers, "init": "lecun"}, "train": train}
 
 
-def _schedule(size: IdSize, given: TrainConfig) -> dict[str, int]:
+def _schedule(size: IdSize, given: TrainConfig, *, continues: bool) -> dict[str, int]:
     """Return the default batch size and number of epochs for a sparse model.
 
     The batches are larger than for dense data, because each step of a sparse model costs more.
@@ -120,5 +135,6 @@ def _schedule(size: IdSize, given: TrainConfig) -> dict[str, int]:
     batch_size = max(min(batch_size if rows < LARGE_ROWS else LARGE_BATCH, fitting, rows), least)
     epochs = min(max(math.ceil(MAX_EXAMPLES / rows), MIN_EPOCHS), MAX_EPOCHS)
     epochs = max(epochs, min(math.ceil(MIN_STEPS * batch_size / rows), MAX_TINY_EPOCHS))
+    epochs = min(epochs, CONTINUED_EPOCHS) if continues else epochs
     chosen = {"batch_size": batch_size, "epochs": epochs}
     return chosen | given.model_dump(include=given.model_fields_set & chosen.keys())

@@ -79,7 +79,7 @@ def is_compared(epoch: int) -> bool:
     They are compared after each of the epochs 1 to 31, and then 16 times whenever the number of epochs
     doubles. That keeps the curves of long runs small.
     """
-    return epoch % (1 << max(epoch.bit_length() - 5, 0)) == 0
+    return epoch > 0 and epoch % (1 << max(epoch.bit_length() - 5, 0)) == 0
 
 
 def ranked(trials: Iterable[Trial], *, maximize: bool) -> list[Trial]:

@@ -9,13 +9,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from nodes.builtin.driver.sanity_checks import find_dense_only_keys
 from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.attempt import TRIALS_DIR, trial_directory
 from nodes.builtin.search.display import Display
 from nodes.builtin.search.journal import JOURNAL_FILE, Journal
 from nodes.builtin.search.plot import draw_plot
-from nodes.builtin.search.ranking import EPOCH_METRICS, find_dense_only_keys, find_idle_keys
+from nodes.builtin.search.ranking import EPOCH_METRICS, find_idle_keys
 from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
 from nodes.builtin.search.report import SearchResult, format_csv, format_score, row_of
 from nodes.builtin.search.runner import SearchRunner
@@ -230,7 +231,8 @@ class SearchSession:
             + f", {self._parallel} at a time, ranked by validation {settings.metric}"
             + (", with pruning" if settings.prune else "")
         )
-        self.result.warnings = find_dense_only_keys(recipe, settings.space)
+        dense_only = find_dense_only_keys(recipe.model, settings.space)
+        self.result.warnings = [f"--over {line}" for line in dense_only]
         for line in self.result.warnings:  # now, while the user can still save the time
             echo(line)
         if recipe.consistency != "bsp":

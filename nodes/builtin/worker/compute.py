@@ -85,6 +85,7 @@ class ModelCompute:
         self._pretraining = pretraining
         self._dataset = dataset
         self._seed = seed
+        self._class_weights = class_weights
         reads_ahead = has_spare_core and dataset.schema.ids is None
         self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
         held = max(len(dataset.test), len(dataset.validation), 1)

@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from nodes.builtin.data.encoded import IdBatch, Labels
 from nodes.builtin.models.row_buffers import SparseInput
+from nodes.builtin.worker.base_rate import set_base_rate
 from nodes.builtin.worker.compute import Examples, ModelCompute
 from paramserver.base import Floats, Span
 from paramserver.config import Ids
@@ -40,6 +41,12 @@ class SparseModelCompute(ModelCompute):
     _reader: RowReader
     _gathered: _Gathered | None = None
     _sparse: SparseInput
+
+    def initial_weights(self, seed: int) -> Floats:
+        """Return the model's initial weights for a seed, with which it predicts the base rate."""
+        weights = super().initial_weights(seed)
+        set_base_rate(weights, self._model, self._dataset, self._class_weights)
+        return weights
 
     def use_rows(self, reader: RowReader) -> None:
         """Store the reader from which later calls get the rows of the sparse tables."""

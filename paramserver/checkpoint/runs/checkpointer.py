@@ -38,6 +38,7 @@ from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.rows import MappedRows
 from paramserver.checkpoint.runs import chains
 from paramserver.checkpoint.runs.export import ModelExport
+from paramserver.checkpoint.runs.optimizer_state import OptimizerState
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import Checkpoint, attempt_and_step, folder_name, step_of
 from paramserver.checkpoint.runs.snapshots import RunSnapshots, Snapshot
@@ -299,9 +300,12 @@ class Checkpointer:
             await self._load(slices, folder, _path_of(checkpoint.log.directory), read, chain)
         await self._resume(checkpoint.run, max((one.updates for one in slices), default=0))
 
-    async def warm_start(self, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
-        """Start the run from the given weights (float32 [size]) and rows instead of random ones."""
-        start = await self._calls.run(WarmStart, self._spec.table, weights, rows)
+    async def warm_start(
+        self, weights: Floats, rows: Mapping[str, MappedRows], state: OptimizerState | None
+    ) -> None:
+        """Start the run from the given weights (float32 [size]) and rows, and their ``state``."""
+        state = state or OptimizerState()
+        start = await self._calls.run(WarmStart, self._spec.table, weights, rows, state)
         await self._load(start.slices, "model", None, partial(self._calls.run, start.read))
         await self._resume(Run(self._spec, 0.0).progress(0.0), 0)
 

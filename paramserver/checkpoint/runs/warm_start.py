@@ -7,35 +7,49 @@ from collections.abc import Mapping
 from paramserver.base import Floats
 from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.rows import MappedRows
+from paramserver.checkpoint.runs.optimizer_state import OptimizerState
 from paramserver.checkpoint.slices import files
-from paramserver.checkpoint.tensors import Tensors, encode_tensors
+from paramserver.checkpoint.tensors import encode_tensors
 from paramserver.config import KEY_BYTES, RowBlock, TableSpec
-from paramserver.shard import WEIGHTS_TENSOR, warm_records
+from paramserver.shard import WEIGHTS_TENSOR, counter_stores, store_widths
 
 
 class WarmStart:
-    """The slices of a run that starts from a model, with fresh optimizer state. All calls block.
+    """The slices of a run that starts from a model. All calls block.
 
     Args:
         spec: The run's table.
         weights: The model's dense weights, float32 [size].
         rows: The model's sparse tables. Each is used only if ``spec`` has a sparse table with the same
             name and dimension. The run's other sparse tables start empty.
+        state: The state that the run takes over. All other state is fresh.
 
     Attributes:
         slices: The manifest entry of each slice. The files have no size or hash, as they are made on
             demand.
     """
 
-    def __init__(self, spec: TableSpec, weights: Floats, rows: Mapping[str, MappedRows]) -> None:
-        self._spec, self._weights, self._rows = spec, weights, rows
+    def __init__(
+        self,
+        spec: TableSpec,
+        weights: Floats,
+        rows: Mapping[str, MappedRows],
+        state: OptimizerState,
+    ) -> None:
+        self._spec, self._weights, self._state = spec, weights, state
+        self._stores = {
+            store: rows[name]
+            for store, (name, table) in enumerate(spec.sparse_tables)
+            if name in rows and rows[name].dim == table.dim
+        }
+        for name, store in counter_stores(spec).items():
+            if (counters := state.counters(name)) is not None:
+                self._stores[store] = counters
         self._starts: dict[tuple[int, int], int] = {}  # of each file's rows in their model table
         self.slices = [StoredSlice(0, 0, [SliceFile(0, "", 0, 0)]) for _ in range(spec.slices)]
-        for store, (name, table) in enumerate(spec.sparse_tables):
-            if name not in rows or rows[name].dim != table.dim:
-                continue
-            offsets = rows[name].offsets(spec.slices)
-            per_file = max(files.FILE_BYTES // (KEY_BYTES + 4 * table.width), 1)
+        for store, source in self._stores.items():
+            offsets = source.offsets(spec.slices)
+            per_file = max(files.FILE_BYTES // (KEY_BYTES + 4 * store_widths(spec)[store]), 1)
             for index, stored in enumerate(self.slices):
                 for start in range(offsets[index], stop := offsets[index + 1], per_file):
                     self._starts[index, len(stored.files)] = start
@@ -43,10 +57,13 @@ class WarmStart:
 
     def read(self, index: int, number: int, file: SliceFile) -> bytes:
         """Return the content of a file."""
-        bounds = self._spec.bounds
-        tensors: Tensors = {WEIGHTS_TENSOR: self._weights[bounds[index] : bounds[index + 1]]}
-        if number:
-            (name, table), start = self._spec.sparse_tables[file.store], self._starts[index, number]
-            block = self._rows[name].read(start, start + file.rows)
-            tensors = files.row_file_tensors(RowBlock(block.keys, warm_records(table, block)))
-        return b"".join(encode_tensors(tensors))
+        if not number:
+            span = slice(*self._spec.bounds[index : index + 2])
+            tensors = {WEIGHTS_TENSOR: self._weights[span], **self._state.dense_tensors(span)}
+            return b"".join(encode_tensors(tensors))
+        start = self._starts[index, number]
+        block = self._stores[file.store].read(start, start + file.rows)
+        if file.store < len(self._spec.rows):
+            name, table = self._spec.sparse_tables[file.store]
+            block = RowBlock(block.keys, self._state.records(name, table, block))
+        return b"".join(encode_tensors(files.row_file_tensors(block)))

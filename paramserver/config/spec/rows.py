@@ -123,6 +123,8 @@ class RowsSpec(FrozenModel):
     Attributes:
         dim: The number of float32 weights in a row.
         optimizer: Applied to the rows that have a gradient.
+        gradient_reduction: Whether the optimizer gets the "mean" or the "sum" of the gradients of a
+            minibatch's examples. With "sum", an example counts the same in a minibatch of any size.
         init_scale: A new row's weights are drawn uniformly from ``[-init_scale, init_scale]``.
         seed: Together with a row's id, the seed determines a row's initial value.
         admit_after: An id gets a row once this many updates have contained it. An update is a push, or
@@ -132,15 +134,19 @@ class RowsSpec(FrozenModel):
             time.
         expire_after: A row is deleted once this many updates have not contained its id; None means
             never. If the id appears again, it is treated as a new id.
+        initial_step: The number of steps that the optimizer took in earlier runs, whose state this
+            table continues. Adam's bias correction counts on from there.
     """
 
     dim: Annotated[int, Field(gt=0, le=MAX_DIM)]
     optimizer: SparseOptimizer = SparseOptimizer()
+    gradient_reduction: Literal["mean", "sum"] = "mean"
     init_scale: _Factor = 0.01
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     admit_after: Annotated[int, Field(gt=0, le=1 << 24)] = 1
     max_candidates: Annotated[int, Field(gt=0, le=1 << 26)] = 1 << 22
     expire_after: Annotated[int, Field(gt=0, le=MAX_EXPIRY)] | None = None
+    initial_step: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
 
     @property
     def width(self) -> int:

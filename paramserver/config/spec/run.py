@@ -183,6 +183,7 @@ class RunSpec(FrozenModel):
         tenure: Increases each time another driver takes the run over; 0 for the one that submitted it.
         pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
             seconds. Otherwise it trains on, and is withdrawn after ``recovery_timeout``.
+        warm_start: True if the run started from a trained model, which is then validated as epoch 0.
         resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
         follows: True if the epochs are only a first fit, after which the run learns each file that its
             driver names, until it is stopped.
@@ -218,6 +219,7 @@ class RunSpec(FrozenModel):
     driver: tuple[str, int] | None = None
     tenure: Attempt = 0
     pause_timeout: Annotated[float, Field(gt=0)] | None = None
+    warm_start: bool = False
     resumed: bool = False
     follows: bool = False
     recipe: dict[str, object] = Field(default_factory=dict)

@@ -149,6 +149,8 @@ class Optimizer(Hyperparameters, FrozenModel):
         clip_norm: BSP only. Scales a step's mean gradient down to this L2 norm over all trainable
             weights, like ``torch.nn.utils.clip_grad_norm_``. If the table is spread over several
             shards, this costs one more round trip per step.
+        initial_step: The number of steps that the optimizer took in earlier runs. A warm start that
+            keeps their state sets it, so that Adam's bias correction counts on. Schedules start at 0.
 
     Raises:
         UserError: A name or value is invalid, or ``momentum`` is given to an optimizer that ignores it.
@@ -164,6 +166,7 @@ class Optimizer(Hyperparameters, FrozenModel):
     phases: Phases = ()
     clip_value: Limit | None = None
     clip_norm: Limit | None = None
+    initial_step: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
 
     def __new__(cls, **values: Any) -> Self:
         """Validate a direct constructor call. (``model_validate`` passes no values here.)"""
@@ -212,7 +215,8 @@ class Optimizer(Hyperparameters, FrozenModel):
         rate = fixed_rate
         if rate is None:
             rate = rate_at(schedule.learning_rate, since, schedule.warmup)
-        step = 1 + (since if self.reset_every is None else since % self.reset_every)
+        taken = since + (self.initial_step if phase is None else 0)
+        step = 1 + (taken if self.reset_every is None else taken % self.reset_every)
         return rate, piecewise_value_at(schedule.momentum, since), step
 
 

@@ -187,6 +187,15 @@ class Run:
         past_pretraining = self.statistics.epochs_done > self.spec.pretraining_epochs
         return past_pretraining and self.spec.validation_examples > 0
 
+    @property
+    def _should_validate_start(self) -> bool:
+        """True if the weights are those of a warm start, which no later epoch may be able to beat."""
+        spec = self.spec
+        is_candidate = spec.warm_start and spec.validation_examples > 0 and not spec.pretraining
+        return (
+            is_candidate and not self.statistics.steps and self.early_stopping.history.last is None
+        )
+
     def seconds(self, now: float) -> float:
         """Return the training time so far in seconds, excluding validation."""
         validating = self.phase is Phase.VALIDATE
@@ -574,10 +583,11 @@ class Run:
             self.workers.disable(name, now)
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
+        is_due = (unvalidated and self._should_validate) or self._should_validate_start
         self.follow = saved.follow
         if self.follow is not None:
             self._wait_for_file(now)
-        elif unvalidated and not self.spec.uses_solver and self._should_validate:
+        elif is_due and not self.spec.uses_solver:
             self._evaluate("validation", now)
         else:
             self._continue_training(now)

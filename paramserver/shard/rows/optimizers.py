@@ -27,17 +27,22 @@ def new_records(spec: RowsSpec, keys: Keys) -> Floats:
     return records
 
 
-def warm_records(spec: RowsSpec, block: RowBlock) -> Floats:
+def warm_records(spec: RowsSpec, block: RowBlock, state: Floats | None = None) -> Floats:
     """Return the records, float32 [n, width], of rows that are warm-started from a saved model.
 
-    Each record consists of a row's weights from ``block``, followed by fresh optimizer state.
+    Each record consists of a row's weights from ``block``, followed by its optimizer ``state``, float32
+    [n, state columns]. By default, that is the state of a new row.
     """
     records, dim, optimizer = new_records(spec, block.keys), spec.dim, spec.optimizer
     records[:, :dim] = weights = block.values
+    if state is not None:
+        records[:, dim : dim + optimizer.state_columns(dim)] = state
     if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, 0, 0)):
         # FTRL derives the weights from z, so its first step would otherwise forget them.
-        divisor = (math.sqrt(optimizer.initial_accumulator) + optimizer.beta) / alpha + optimizer.l2
-        records[:, 2 * dim : 3 * dim] = -weights * divisor - np.sign(weights) * optimizer.l1
+        n, z = records[:, dim : 2 * dim], records[:, 2 * dim : 3 * dim]
+        divisor = (np.sqrt(n) + optimizer.beta) / alpha + optimizer.l2
+        derived = -weights * divisor - np.sign(weights) * optimizer.l1
+        z[...] = np.where(weights == 0, z.clip(-optimizer.l1, optimizer.l1), derived)
     return records
 
 

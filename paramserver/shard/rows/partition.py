@@ -68,7 +68,13 @@ def store_widths(spec: TableSpec) -> list[int]:
     return [t.width for t in tables] + [COUNTER_WIDTH for t in tables if t.admit_after > 1]
 
 
-def stamp(records: Floats, n: int) -> None:
+def counter_stores(spec: TableSpec) -> dict[str, int]:
+    """Return the index of the row store with the admission counters of each table that has any."""
+    names = [name for name, table in spec.sparse_tables if table.admit_after > 1]
+    return {name: store for store, name in enumerate(names, len(spec.rows))}
+
+
+def stamp(records: Floats, n: int | Slots) -> None:
     """Store the update count ``n`` in the last column of records, as the time of their last write."""
     records.view(np.uint32)[:, -1] = n & STAMP_MASK | STAMP_EXPONENT
 

@@ -230,13 +230,13 @@ class RowUpdate:
             keys = np.concatenate([write.after.keys for write in found]).take(new)
             put_rows(records, new, new_records(spec, keys))
         gradient = np.concatenate([write.after.values for write in found])
-        if scale != 1:
+        if scale != 1 and spec.gradient_reduction == "mean":
             with np.errstate(all="ignore"):
                 gradient *= np.float32(scale)
         rate = self._learning_rate
         if rate is None:
             rate = rate_at(spec.optimizer.learning_rate, n, spec.optimizer.warmup)
-        optimize(spec, records, gradient, rate, n + 1)
+        optimize(spec, records, gradient, rate, spec.initial_step + n + 1)
         if spec.expire_after is not None:
             stamp(records, n + 1)
         if not is_finite(records.reshape(-1)):

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from paramserver.base import Floats
 from paramserver.checkpoint import (
@@ -24,6 +24,9 @@ from paramserver.config import RunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.feed import Feed
 from paramserver.training.task import Task
+
+if TYPE_CHECKING:
+    from paramserver.checkpoint import OptimizerState
 
 T = TypeVar("T", bound=Task, covariant=True)
 
@@ -85,6 +88,7 @@ class Plan(Generic[T]):
         weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
         rows: If ``weights`` is given, the initial rows of each sparse table. Rows whose dimension
             differs from the table's are ignored.
+        state: If ``weights`` is given, the state that the run takes over from an earlier run.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         log: Where the checkpoints go. By default, the driver puts them in the run's directory.
         url: Where the run's directory is uploaded to, if anywhere.
@@ -109,6 +113,7 @@ class Plan(Generic[T]):
     resume: Resume | None = None
     weights: Floats | None = None
     rows: Mapping[str, MappedRows] = field(default_factory=dict)
+    state: OptimizerState | None = None
     cluster_options: tuple[str, ...] = ()
     log: RunLog | None = None
     url: str | None = None
@@ -153,8 +158,10 @@ class Plan(Generic[T]):
         peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
         spec = self.task.spec(self.run, workers, microbatches)
         driving = {"pause_timeout": self.pause_timeout, "tenure": self.tenure}
-        start = {"max_workers": max_workers, "resumed": self.weights is not None}
-        spec = spec.model_copy(update={**peers, **driving, **start})
+        spec = spec.model_copy(update={**peers, **driving, "max_workers": max_workers})
+        if self.weights is not None:
+            table = spec.table if self.state is None else self.state.continued(spec.table)
+            spec = spec.model_copy(update={"resumed": True, "warm_start": True, "table": table})
         if self.resume is None:
             return spec
         old = self.resume.checkpoint.spec
@@ -228,8 +235,12 @@ def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
             f"checkpoint {checkpoint.directory}: its sparse tables have other names, dimensions or "
             "optimizers, or differ in admission or expiry: resume with the same, or start a new run"
         )
-    rows = {n: one.model_copy(update={"seed": old.rows[n].seed}) for n, one in new.rows.items()}
-    return old.model_copy(update={"optimizer": new.optimizer, "rows": rows})
+    rows = {
+        name: one.model_copy(update=old.rows[name].model_dump(include={"seed", "initial_step"}))
+        for name, one in new.rows.items()
+    }
+    optimizer = new.optimizer.model_copy(update={"initial_step": old.optimizer.initial_step})
+    return old.model_copy(update={"optimizer": optimizer, "rows": rows})
 
 
 def new_run_name(prefix: str) -> str:

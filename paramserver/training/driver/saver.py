@@ -116,7 +116,7 @@ class RunSaver:
             BadCheckpoint: The checkpoint is damaged.
         """
         if self._weights is not None and initializing:
-            await self._checkpointer.warm_start(self._weights, self._plan.rows)
+            await self._checkpointer.warm_start(self._weights, self._plan.rows, self._plan.state)
             self._weights = None
         if self._resume is None:
             return

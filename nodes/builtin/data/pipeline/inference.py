@@ -57,7 +57,8 @@ _MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
     r"|^id[\W_]|^(index|idx|row[_ ]?(id|num|number)?|uid|sku)$"
-    r"|^(user|customer|item|product|movie|film|song|artist|ad|session)(id)?$)"
+    r"|^(user|customer|item|product|movie|film|song|artist|ad|session|visitor)(id|[\W_]?idx)?$"
+    r"|^(account|app|campaign|category|client|device|member|shop|site|store|video)(id|[\W_]?idx)$)"
     r"|[a-z](Id|ID)$|^(Unnamed: \d+|__index_level_\d+__|)$"
 )
 

@@ -23,6 +23,7 @@ from nodes.builtin.driver.detached.submitting import (
     FINGERPRINT_INPUT,
     MANIFEST_INPUT,
     ROWS_INPUT,
+    STATE_INPUT,
     WEIGHTS_INPUT,
 )
 from nodes.builtin.driver.detached.successor import SuccessorSession
@@ -108,7 +109,7 @@ class HostedRun:
 
         # Only these names are written: the directory also links to the shard's file of the output.
         checkpoint = [name for name in files if name.startswith(CHECKPOINT_PREFIX)]
-        start = [*checkpoint, ROWS_INPUT]
+        start = [*checkpoint, ROWS_INPUT, STATE_INPUT]
         initial = [RECIPE_FILE, EVENTS_FILE, *(() if writer.log.positions() else start)]
         absent = (name for name in initial if not (writer.directory / name).exists())
         fresh = {name: files[name] for name in absent if name in files}
@@ -129,6 +130,7 @@ class HostedRun:
             writer.state.tenure,
             weights=weights,
             rows=rows,
+            state=writer.directory / STATE_INPUT if STATE_INPUT in fresh else None,
             log=writer.log,
         )
 

@@ -47,6 +47,8 @@ WEIGHTS_INPUT = "weights.f32"
 """The submitted file with the initial weights of a warm start."""
 ROWS_INPUT = "rows.safetensors"
 """The submitted file with the sparse rows of a warm start."""
+STATE_INPUT = "optimizer.safetensors"
+"""The submitted file with the `OptimizerState` of a warm start."""
 
 
 def _connect(
@@ -154,6 +156,10 @@ async def _submit(
             rows = Path(stack.enter_context(tempfile.TemporaryDirectory())) / ROWS_INPUT
             await asyncio.to_thread(write_rows, rows, plan.rows)
             files[ROWS_INPUT] = rows
+        if plan.state is not None:
+            state = Path(stack.enter_context(tempfile.TemporaryDirectory())) / STATE_INPUT
+            await asyncio.to_thread(plan.state.write, state)
+            files[STATE_INPUT] = state
         progress = stack.enter_context(Progress("copying to the cluster", len(files), "files"))
         return await runs.submit(
             plan.run, recipe.dump(), files, driver, lambda: progress.advance(1)

@@ -18,7 +18,7 @@ from nodes.builtin.models.file import open_model
 from nodes.builtin.models.warm_start import matching_rows
 from nodes.builtin.recipe.config import Recipe
 from paramserver.base import Floats
-from paramserver.checkpoint import RunLog, open_log
+from paramserver.checkpoint import OptimizerState, RunLog, open_log
 from paramserver.config import MAX_EPOCHS
 from paramserver.errors import BadCheckpoint, UserError
 from paramserver.monitor import History, RunPage
@@ -64,6 +64,7 @@ class SuccessorSession(TrainingSession):
         *,
         weights: Floats | None = None,
         rows: Path | None = None,
+        state: Path | None = None,
         log: RunLog | None = None,
     ) -> None:
         """Build the model and load the last checkpoint, in place of `prepare`. Blocks.
@@ -74,6 +75,7 @@ class SuccessorSession(TrainingSession):
             tenure: This driver's tenure.
             weights: The initial weights of a warm start, float32 [size].
             rows: The model file with its initial rows, if it has any.
+            state: The file with its `OptimizerState`.
             log: The run's checkpoints, if they are not in its directory.
 
         Raises:
@@ -89,6 +91,8 @@ class SuccessorSession(TrainingSession):
         plan = replace(task.plan(run), weights=weights, cluster_options=(), log=log)
         if rows is not None:
             plan = replace(plan, rows=matching_rows(task.model, open_model(rows)))
+        if state is not None:
+            plan = replace(plan, state=OptimizerState.read(state))
         if (checkpoint := log.latest()) is not None:
             if checkpoint.spec.name != run:
                 raise BadCheckpoint(f"{checkpoint.directory.name} is not a checkpoint of run {run}")

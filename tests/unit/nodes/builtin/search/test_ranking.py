@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from nodes.builtin.driver.sanity_checks import find_dense_only_keys
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.builtin.search.ranking import find_dense_only_keys, find_idle_keys, is_maximized
+from nodes.builtin.search.ranking import find_idle_keys, is_maximized
 from nodes.builtin.search.records import Settings, Trial
 from nodes.builtin.search.space import Range
 from nodes.builtin.search.study import Study
@@ -43,7 +44,7 @@ def test_a_key_is_idle_if_it_matters_in_no_combination() -> None:
 
 
 def test_a_dense_model_is_reached_by_every_key() -> None:
-    assert not find_dense_only_keys(load_recipe("iris", environ={}).config, ["train.l1"])
+    assert not find_dense_only_keys(load_recipe("iris", environ={}).config.model, ["train.l1"])
 
 
 def test_different_losses_prune_no_trial() -> None:

@@ -33,7 +33,10 @@ def iso(seconds: np.ndarray) -> list[str]:
 def test_a_daily_cycle_is_learned() -> None:
     seconds = np.random.default_rng(0).integers(1_700_000_000, 1_710_000_000, 1000)
     y = 50.5 * (seconds // 3600 % 24 >= 12)
-    model = train_in_process({"timestamp": seconds[:800], "y": y[:800]}, epochs=25, device="numpy")
+    with pytest.warns(UserWarning, match="is read as Unix times"):
+        model = train_in_process(
+            {"timestamp": seconds[:800], "y": y[:800]}, epochs=25, device="numpy"
+        )
     errors = model.predict({"timestamp": seconds[800:]})[:, 0] - y[800:]
     assert np.square(errors).mean() < 0.05 * y.var()
 
