@@ -7,12 +7,14 @@ import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean,
 import { renderTime } from "/static/time.js";
 
 const UNRESPONSIVE_AFTER = 3; // seconds without contact before a worker is shown as unresponsive
+const LISTED_FILES = 5;
 
 const PHASE_LABELS = {
   initialize: "starting",
   train: "training",
   validate: "validating",
   evaluate: "testing",
+  wait: "following",
   finished: "finished",
 };
 
@@ -24,6 +26,7 @@ function phaseOf(run, active) {
   }
   if (!active) return ["ended early", "muted"];
   if (run.waits_for) return ["waiting", "muted"];
+  if (run.follow && run.phase === "evaluate") return ["scoring", ""];
   return [Object.hasOwn(PHASE_LABELS, run.phase) ? PHASE_LABELS[run.phase] : text(run.phase), ""];
 }
 
@@ -38,17 +41,19 @@ export function renderRun(status) {
   const known = run.phase !== undefined;
   const named = known || Boolean(run.waits_for);
   show(byId("run-phase"), named);
-  show(byId("run-percent"), known);
+  for (const part of ["run-percent", "run-progress"]) show(byId(part), known && !run.follow);
   for (const part of ["run", "workers-section", "run-section"]) show(byId(part), known);
   show(byId("curves"), known && list(map(map(run.curves).training).examples).length > 0);
-  show(byId("run-error"), Boolean(run.error));
-  write(byId("run-error"), text(run.error));
+  const error = run.error ?? map(run.follow).error;
+  show(byId("run-error"), Boolean(error));
+  write(byId("run-error"), text(error));
   const [word, kind] = phaseOf(run, active);
   write(byId("run-phase"), word);
   byId("run-phase").dataset.kind = kind;
   renderNote(status, run, active, known);
   renderEvents(run);
   renderTime(run);
+  renderFiles(map(run.follow));
   if (!known) return;
 
   const done = run.status === "done"; // early stopping may have ended it long before its last epoch
@@ -56,8 +61,8 @@ export function renderRun(status) {
   byId("run-progress").value = fraction;
   byId("run-progress").dataset.kind = kind;
   write(byId("run-percent"), done ? "" : `${Math.floor(100 * fraction)} %`);
-  renderNumbers(run);
-  renderCurves(run);
+  descriptionList("run-numbers", run.follow ? followNumbers(run) : epochNumbers(run));
+  renderCharts(scoresOf(map(run.follow)).length > 0 ? scoreCharts(run.follow) : epochCharts(run));
   renderWorkers(run, status);
   renderDetails(run);
 }
@@ -77,6 +82,8 @@ function renderNote(status, run, active, known) {
     message = active ? `Its scheduler is on ${text(run.at)}. ` : `It has ended. Its scheduler was on ${text(run.at)}. `;
   } else if (!known) message = "No run is in progress.";
   else if (run.phase === "finished") message = outcome(run);
+  else if (run.follow && !active) message = `Its driver exited at version ${count(run.follow.version)}.`;
+  else if (run.follow) message = run.follow.file ? `File ${text(run.follow.file)}` : "Waiting for a new file.";
   else if (isNumber(run.total_epochs)) {
     const total = run.total_epochs;
     const where = total > 0 ? `${count(Math.min(run.epochs + 1, total))} of ${count(total)}` : count(run.epochs + 1);
@@ -96,7 +103,8 @@ function renderNote(status, run, active, known) {
 }
 
 function outcome(run) {
-  const after = `Ended after ${count(run.epochs)} ${run.epochs === 1 ? "epoch" : "epochs"} and ${duration(run.seconds)} of training`;
+  const extent = run.follow ? `version ${count(run.follow.version)}` : `${count(run.epochs)} ${run.epochs === 1 ? "epoch" : "epochs"}`;
+  const after = `Ended after ${extent} and ${duration(run.seconds)} of training`;
   const reason = run.stopped_because ? ` (${text(run.stopped_because)})` : "";
   const where = run.output ? ` Output is in ${text(run.output)}.` : "";
   return `${after}${reason}.${where}`;
@@ -107,7 +115,7 @@ function timeLeft(seconds) {
   return seconds < 10 ? "a few seconds left" : `about ${duration(seconds)} left`;
 }
 
-function renderNumbers(run) {
+function epochNumbers(run) {
   const rate = run.samples_per_second;
   const ends = run.phase === "finished" || !(rate > 0) || run.total_examples === 0;
   const left = ends ? null : Math.max((run.total_examples - run.examples) / rate, 0);
@@ -128,10 +136,21 @@ function renderNumbers(run) {
   } else {
     entries.unshift(["Epochs", count(run.epochs), run.total_epochs === 0 ? "done" : `of ${count(run.total_epochs)} done`]);
   }
-  descriptionList("run-numbers", entries);
+  return entries;
 }
 
-const label = (name) => name.replaceAll("_", " ");
+function followNumbers(run) {
+  const { version, files, quarantined } = map(run.follow);
+  return [
+    ["Version", count(version), "the newest"],
+    ["Files learned", count(files), "since the first fit"],
+    ["Quarantined", count(quarantined), quarantined === 1 ? "file" : "files"],
+    ["Examples", count(run.examples), `in ${duration(run.seconds)} of training`],
+  ];
+}
+
+const label = (name) => name.replaceAll("_", " ").replace(/\b(roc|auc|f1|r2|r?mse|mae)\b/g, (word) => word.toUpperCase());
+const capitalized = (words) => words.replace(/^./, (first) => first.toUpperCase());
 
 // How a metric is formatted and scaled. Metrics that are not named here are plain numbers.
 function styleOf(name) {
@@ -139,8 +158,8 @@ function styleOf(name) {
   return { format: loss, tick: short, floor: name === "loss" ? 0 : Infinity };
 }
 
-// Draws one chart per metric that the run reports, then the learning rate.
-function renderCurves(run) {
+// Returns one chart per metric that the run reports, then the learning rate.
+function epochCharts(run) {
   const epoch = run.examples_per_epoch;
   const [training, validation] = [map(map(run.curves).training), map(map(run.curves).validation)];
   const points = (curve, values) => list(curve.examples).map((examples, index) => ({ x: examples / epoch, y: list(values)[index] }));
@@ -150,10 +169,45 @@ function renderCurves(run) {
     const curves = [series("training", training, run.metrics)];
     if (isNumber(validated[name])) curves.push(series("validation", validation, validated));
     const title = name === "loss" && run.pretraining ? "reconstruction error" : label(name);
-    return { name, title: title.replace(/^./, (first) => first.toUpperCase()), curves, ...styleOf(name) };
+    return { name, title: capitalized(title), curves, ...styleOf(name) };
   });
   const rate = [{ name: "rate", label: "now", points: points(training, training.learning_rate), latest: run.learning_rate }];
   charts.push({ name: "learning-rate", title: "Learning rate", curves: rate, format: short, tick: short, floor: 0 });
+  return charts;
+}
+
+const scoresOf = (follow) => list(follow.scores).map(map);
+
+// Returns the names of the metrics in any of the scores. A file with one class has no ROC AUC.
+const metricsOf = (scores) => Object.keys(Object.assign({ loss: null }, ...scores.map((score) => map(score.metrics))));
+
+// Returns one chart per metric, with the score of each file at the version that learning it gave.
+function scoreCharts(follow) {
+  const scores = scoresOf(follow);
+  return metricsOf(scores).map((name) => {
+    const points = scores.map((score) => ({ x: score.version, y: map(score.metrics)[name] }));
+    const curves = [{ name: "validation", label: "latest file, before learning", points, latest: points.at(-1).y }];
+    const { format, tick } = styleOf(name); // a fixed range would flatten the changes between files
+    return { name, title: capitalized(label(name)), axis: "version", curves, format, tick };
+  });
+}
+
+// Renders the latest files of a follow run, and the last one that it has quarantined.
+function renderFiles(follow) {
+  show(byId("run-quarantined"), follow.quarantined > 0);
+  write(byId("run-quarantined"), `Last quarantined: ${text(follow.last_quarantined)}`);
+  const scores = scoresOf(follow);
+  show(byId("files-section"), scores.length > 0);
+  const columns = [
+    ["File", (score) => text(score.file)],
+    ["Version", (score) => count(score.version), true],
+    ["Examples", (score) => count(score.examples), true],
+    ...metricsOf(scores).map((name) => [capitalized(label(name)), (score) => styleOf(name).format(map(score.metrics)[name]), true]),
+  ];
+  table("files", columns, scores.slice(-LISTED_FILES).reverse(), "No files.");
+}
+
+function renderCharts(charts) {
   charts.forEach((chart, index) => {
     const figure = child(byId("curves"), index, "figure");
     figure.id = `chart-${chart.name}`;
@@ -194,8 +248,8 @@ function renderWorkers(run, status) {
   );
 }
 
-// Epochs, validations and successful checkpoints are routine, and are shown elsewhere on the page.
-const isNotable = (event) => event.message && (event.kind !== "checkpoint" || event.error);
+// Epochs, validations, versions and successful checkpoints are routine, and are shown elsewhere on the page.
+const isNotable = (event) => event.message && event.kind !== "version" && (event.kind !== "checkpoint" || event.error);
 
 function renderEvents(run) {
   const events = list(run.events).map(map).filter(isNotable).reverse();
@@ -213,9 +267,10 @@ function renderDetails(run) {
   const pushes = map(run.pushes);
   const saved = map(run.checkpoint);
   const repeated = run.repeated_examples > 0 ? `, ${count(run.repeated_examples)} repeated` : "";
+  const total = run.follow ? "" : ` of ${count(run.total_examples)}`;
   descriptionList("run-facts", [
     ["Steps", count(run.steps)],
-    ["Examples", `${count(run.examples)} of ${count(run.total_examples)}${repeated}`],
+    ["Examples", `${count(run.examples)}${total}${repeated}`],
     ["Batch size", `${count(run.batch_size)} examples`],
     ["Consistency", text(run.consistency).toUpperCase()],
     ["Staleness", isNumber(staleness.mean) ? `mean ${mean(staleness.mean)} steps, max ${count(staleness.max)}` : DASH],
