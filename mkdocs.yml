@@ -17,6 +17,7 @@ nav:
       - tutorials/fault-tolerance.md
       - tutorials/pytorch.md
       - tutorials/language-model.md
+      - tutorials/live-model.md
   - Your own script:
       - how-to/pytorch.md
       - how-to/accelerate.md

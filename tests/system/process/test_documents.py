@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -163,3 +168,43 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
             check=False,
         )
         assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_live_model_tutorial(tmp_path: Path) -> None:
+    page = "docs/tutorials/live-model.md"
+    mkdir, train, serve, good_days, bad_day, versions, rollback = code_blocks(page, "sh")
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    env = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+
+    def shell(commands: str) -> None:
+        subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=env, timeout=60, check=True)
+
+    def check_answer(url: str, example: str) -> None:
+        """Wait until the service has the version of a `curl` example, and compare their answers."""
+        command, output = example.splitlines()
+        row, expected = shlex.split(command)[3].encode(), json.loads(output)
+
+        def ask() -> Any:
+            try:
+                with urllib.request.urlopen(url, row, timeout=30) as response:
+                    return json.load(response)
+            except urllib.error.HTTPError as error:
+                error.close()
+                return {"version": None}
+
+        training.wait_until(lambda: ask()["version"] == expected["version"])
+        assert ask()["probabilities"] == pytest.approx(expected["probabilities"], abs=1e-3)
+
+    shell(mkdir)
+    with (
+        Running(*shlex.split(train), cwd=tmp_path, PARAMSERVER_DEVICE__SELECT="numpy") as training,
+        Running(*shlex.split(serve), "--listen=127.0.0.1:0", cwd=tmp_path) as service,
+    ):
+        service.wait_until(lambda: "/predict" in service.stderr)
+        (url,) = re.findall(r"http://\S+/predict", service.stderr)
+        steps = good_days, bad_day, versions + rollback
+        for commands, example in zip(steps, code_blocks(page, "console"), strict=True):
+            shell(commands)
+            check_answer(url, example)
+        training.process.terminate()
+        training.process.wait(60)
