@@ -14,6 +14,7 @@ from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.rows import MappedRows, add_rows
 from paramserver.checkpoint.runs import export as exports
 from paramserver.checkpoint.runs.export import ModelExport
+from paramserver.checkpoint.runs.optimizer_state import OptimizerState
 from paramserver.checkpoint.runs.warm_start import WarmStart
 from paramserver.checkpoint.slices import files
 from paramserver.checkpoint.tensor_files import TensorFile
@@ -50,7 +51,7 @@ async def test_files_in_any_order_give_the_model_that_they_were_made_from(
     write_safetensors(source, {}, {})
     add_rows(source, {"a": coalesce(ids, values)})
     spec = TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES, rows=ROWS, row_slices=3)
-    start = WarmStart(spec, WEIGHTS, MappedRows.open(TensorFile(source)))
+    start = WarmStart(spec, WEIGHTS, MappedRows.open(TensorFile(source)), OptimizerState())
     names = [(i, n) for i, stored in enumerate(start.slices) for n in range(len(stored.files))]
     assert len(names) > 3 * spec.slices
     with ModelExport(spec, tmp_path, calls) as export:
