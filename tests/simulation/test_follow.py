@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -28,8 +29,8 @@ from tests.harness.simulation.trace import Trace
     "seeds",
     [
         range(4),
-        pytest.param(range(4, 12), marks=pytest.mark.system),
-        pytest.param(range(12, 200), marks=pytest.mark.long),
+        pytest.param(range(4, 15), marks=pytest.mark.system),
+        pytest.param(range(15, 200), marks=pytest.mark.long),
     ],
     ids=lambda seeds: str(seeds.start),
 )
@@ -119,6 +120,19 @@ def test_a_worker_survives_a_file_that_is_no_longer_offered(
     monkeypatch.setattr(FileArithmetic, "use_data", fail_once)
     follow(tmp_path, 1, 2)
     assert VersionReader(tmp_path).open(3).spec.attempt == 1
+
+
+def test_a_rollback_keeps_the_settings_of_a_later_resume(tmp_path: Path) -> None:
+    feed, reader = follow(tmp_path, 1, 2).feed, VersionReader(tmp_path)
+    log, last = RunLog(open_log(tmp_path)), reader.open(3)
+    settings = {"recipe": {"data": {"path": "moved"}}, "batch_size": 2 * last.spec.batch_size}
+    resumed = log.recommit(replace(last, spec=last.spec.model_copy(update=settings)))
+    request_rollback(log.checkpoints.directory, 2, [])
+    apply_rollback(log, feed.rewind, lambda _: None)
+    restored = reader.open(5)
+    assert restored.spec == resumed.spec
+    assert restored.run == {**reader.open(2).run, "batch_size": settings["batch_size"]}
+    assert reader.list()[0].version.examples == 16
 
 
 def test_an_interrupted_rollback_stays_pending_until_it_is_finished(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from paramserver.checkpoint.log import (
     LogPosition,
     parse_position,
 )
-from paramserver.checkpoint.manifest import FileDigest, Manifest, Version
+from paramserver.checkpoint.manifest import FileDigest, Manifest
 from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.runs.saved import (
     BEST_FILE,
@@ -133,15 +133,13 @@ class RunLog:
             return previous.version.number + 1
         return self.checkpoints.last_version() + 1
 
-    def recommit(self, old: Checkpoint, version: Version | None = None) -> Checkpoint:
+    def recommit(self, old: Checkpoint) -> Checkpoint:
         """Commit a copy of the version ``old`` as the newest, and supersede the checkpoints between.
 
         The copy shares no file with ``old``, so it starts a chain, and ``old`` is its fallback.
 
         Args:
-            old: A version in this log. The copy gets its `Checkpoint.run` as the scheduler's state.
-            version: The copy's record; by default that of ``old``. This method sets its number, its
-                time and its origin.
+            old: A version in this log. The copy gets its `Checkpoint.spec` and its `Checkpoint.run`.
 
         Raises:
             BadCheckpoint: One of the files is missing or corrupt. Nothing was committed.
@@ -150,8 +148,7 @@ class RunLog:
         assert old.version is not None
         position, previous = self.take_over()
         number, manifest = self.next_version(previous), old.with_own_state()
-        attempt, step = attempt_and_step(manifest.folder)
-        folder = folder_name(position, attempt, step, secrets.token_hex(8), number)
+        folder = folder_name(position, old.spec.attempt, old.step, secrets.token_hex(8), number)
         try:
             sources = manifest.folders
             for name, digest in manifest.files.items():
@@ -162,7 +159,7 @@ class RunLog:
                 self.checkpoints.abandon([folder])
             raise
         stamp = {"number": number, "time": time.time(), "restored_from": old.version.number}
-        record = (version or old.version).model_copy(update=stamp)
+        record = old.version.model_copy(update=stamp)
         changes = {"folder": folder, "owner": self.owner, "version": record}
         self.commit(position, copy := manifest.flattened().model_copy(update=changes))
         positions = self.positions()

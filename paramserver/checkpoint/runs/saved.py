@@ -102,9 +102,9 @@ class Checkpoint:
         return self.manifest.version
 
     def with_own_state(self) -> Manifest:
-        """Return the manifest with `run` as the scheduler's state, which a caller may have replaced."""
+        """Return the manifest with `spec` and `run`, which a caller may have replaced."""
         run = SavedRun(spec=self.spec, progress=SavedProgress.from_dict(self.run, self.spec))
-        return self.manifest.model_copy(update={"run": run})
+        return self.manifest.model_copy(update={"spec": self.spec.table, "run": run})
 
     def read(self, name: str) -> bytes:
         """Return the content of one of the checkpoint's files.

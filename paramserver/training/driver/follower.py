@@ -104,7 +104,9 @@ class Follower:
         """
         files, score = await self._wait_until_learned(0)
         if self.newest is None:
-            await self._commit(Version(position=self._feed.start, score=score))
+            await self._commit(
+                Version(position=self._feed.start, examples=self._spec.examples, score=score)
+            )
         else:
             await self._take_over(self.newest)
         while True:
@@ -113,8 +115,11 @@ class Follower:
             await self._send(LearnFile(self._spec.name, self._spec.attempt, files, data))
             files, score = await self._wait_until_learned(files + 1)
             score |= await self._score(file)
+            version = Version(
+                file=file.name, position=file.position, examples=file.examples, score=score
+            )
             try:
-                await self._commit(Version(file=file.name, position=file.position, score=score))
+                await self._commit(version)
             except NonFinite as error:
                 await self._quarantine(file, str(error))
             self._file = None

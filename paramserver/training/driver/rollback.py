@@ -159,17 +159,30 @@ def apply_rollback(
         old = _open_version(parse_location(directory.location).parent, request.to)
         assert old.version is not None
         old.verify()  # first, because an exclusion cannot be taken back
+        restored = _with_settings_of(log.latest() or old, old)
         rewind(old.version.position, request.exclude)
     except UserError as error:
         answer = _Answer(id=request.id, refusal=str(error))
     else:
-        new = log.recommit(old)
+        new = log.recommit(restored)
         assert new.version is not None
         on_commit(new)
         answer = _Answer(id=request.id, version=new.version.number)
     directory.write(ANSWER_FILE, answer.model_dump_json().encode())
     directory.delete([REQUEST_FILE])
     return answer.refusal or None
+
+
+def _with_settings_of(newest: Checkpoint, old: Checkpoint) -> Checkpoint:
+    """Return the version ``old`` with the settings that the run has been resumed with since.
+
+    A resumed run takes its settings from its checkpoint. After a rollback, it would otherwise follow a
+    folder that it has left, or delete the versions that a longer retention was to keep.
+    """
+    run = dict(old.run)
+    if newest.spec.batch_size != old.spec.batch_size:
+        run["batch_size"] = newest.spec.batch_size
+    return replace(old, spec=newest.spec, run=run)
 
 
 def _open_version(run: Path, number: int) -> Checkpoint:
