@@ -79,5 +79,18 @@ def test_a_dense_warm_start_on_a_standing_cluster(tmp_path: Path) -> None:
             assert run_in_process("paramserver", *undo).returncode == 0
             shutil.rmtree(tmp_path / "base")
             with follow(tmp_path, "clicks", *options) as command:
+                command.wait_until(lambda: newest(run).number == 7)
+                stale = (
+                    "train",
+                    "history.csv",
+                    "--device",
+                    "numpy",
+                    "--set",
+                    f"model.weights={run}",
+                )
+                refused = run_process("paramserver", *stale, cwd=tmp_path)
+                assert (refused.returncode, "version 7" in refused.stderr) == (2, True), (
+                    refused.stderr
+                )
                 stop_at(command, run, 7)
     assert newest(run).file == "day=5/part-0.csv"
