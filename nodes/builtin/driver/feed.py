@@ -44,6 +44,7 @@ from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 SCORES = ("roc_auc", "mse", "mae")
 """The metrics that a version records beside the loss and the accuracy, if its task has them."""
 MAX_PROBLEM_CHARS = 500
+_CHANGED = "has changed since the run read it, and is not read again: put new rows into a new file"
 
 
 class FileFeed:
@@ -75,6 +76,7 @@ class FileFeed:
         self.poll_interval = recipe.follow.poll
         self.blobs = BlockFiles()
         self._current: Dataset | None = None
+        self._changed: dict[str, FileStamp] = {}  # the files that have changed after they were read
 
     def fit(self, base: Pretrained | None) -> Dataset:
         """Wait for the first file, and return it as the data of the first fit; see `load_dataset`."""
@@ -147,10 +149,8 @@ class FileFeed:
             return False
         if position in self._log.problems and name not in self._log.excluded:
             return True
-        echo(
-            f"warning: {self._root / name}: has changed since the run read it, and is not read again: "
-            "put new rows into a new file"
-        )
+        self._changed[name] = stamp
+        echo(f"warning: {self._root / name}: {_CHANGED}")
         return False
 
     def _record(self, name: str, stamp: FileStamp) -> None:
@@ -162,6 +162,7 @@ class FileFeed:
                 return
             record = FileRecord(name, stamp, digest)
             try:
+                self._refuse_duplicate(record)
                 dataset = self._prepare(copies, name)
             except DataError as error:
                 problem = str(error).removeprefix(str(self._root / name)).lstrip(":, ")
@@ -171,6 +172,14 @@ class FileFeed:
             self._offer(None)
         elif record.problem is not None:
             echo(f"warning: quarantined {self._root / name}: {record.problem}")
+
+    def _refuse_duplicate(self, file: FileRecord) -> None:
+        """Raise `DataError` if a file is an earlier one that was renamed or linked.
+
+        The stamp must match as well as the hash, because two small files may be equal by chance.
+        """
+        if (original := self._log.originals.get((file.stamp, file.hash))) is not None:
+            raise DataError(f"is a duplicate of {original}: move it out of the folder")
 
     def _read_again(self, file: FileRecord) -> Dataset:
         """Make a recorded file the current one. It is never skipped unless the user says so."""
@@ -222,8 +231,14 @@ class FileFeed:
         echo(f"warning: quarantined {self._root / file.name}: {reason}")
 
     def quarantined(self) -> tuple[int, str | None]:
-        """Count the quarantined files that were not replaced, deleted or excluded; name the last."""
+        """Count the quarantined files that were not replaced, deleted or excluded; name the last.
+
+        A file that has changed after it was read counts too, because its new rows are not learned.
+        """
         log, count, last = self._log, 0, None
+        for name, stamp in self._changed.items():
+            if self._watcher.files.get(name) == stamp:
+                count, last = count + 1, _printable(f"{name}: {_CHANGED}")
         for position, problem in log.problems.items():
             name = log.files[position].name
             is_there = log.positions[name] == position and name in self._watcher.files

@@ -76,6 +76,7 @@ class FileLog:
         length: The number of records that this object has read or written.
         files: The recorded files, by position.
         positions: The last position of each name. A name recurs if a quarantined file was replaced.
+        originals: The name of each file that could be parsed, by its stamp and its hash.
         problems: The reason for each quarantined position.
         excluded: The names that are never learned again.
     """
@@ -85,6 +86,7 @@ class FileLog:
         self.length = 0
         self.files: dict[int, FileRecord] = {}
         self.positions: dict[str, int] = {}
+        self.originals: dict[tuple[FileStamp, str], str] = {}
         self.problems: dict[int, str] = {}
         self.excluded: set[str] = set()
 
@@ -124,6 +126,8 @@ class FileLog:
                 self.files[self.length], self.positions[record.name] = record, self.length
                 if record.problem is not None:
                     self.problems[self.length] = record.problem
+                else:
+                    self.originals[record.stamp, record.hash] = record.name
             case FailureRecord():
                 self.problems[record.position] = record.problem
             case RollbackRecord():

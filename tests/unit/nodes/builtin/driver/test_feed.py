@@ -18,7 +18,7 @@ from nodes.builtin.driver.feed import FileFeed
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.follow_defaults import check_first_fit
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.run import Cache, private_cache
+from nodes.run import Cache, check_fixed_keys, private_cache
 from paramserver.base import record_echo
 from paramserver.errors import BadCheckpoint, StorageFailed, UserError
 from tests.harness.command import error_line, run_in_process
@@ -125,6 +125,8 @@ def test_defaults_suit_an_endless_run_and_outlast_the_files(events: Path) -> Non
     assert (recipe.train.epochs, recipe.data.test, recipe.early_stopping.patience) == (1, 0, None)
     (events / "0.csv").unlink()
     assert recipe_for(events, resumed=recipe).dump() == recipe.dump()
+    # The line about a quarantined file recommends this change.
+    check_fixed_keys(recipe.dump(), recipe_for(events, "data.on_error=skip", resumed=recipe))
 
 
 def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
@@ -177,6 +179,23 @@ def test_a_learned_file_that_changes_is_neither_learned_nor_skipped(events: Path
     assert "1.csv: has changed" in line
     with pytest.raises(StorageFailed, match=r"--exclude 1\.csv"):
         feed.next_file(0)
+    assert feed.quarantined()[0] == 1
+    deliver(events, "1.csv", clicks(1))
+    assert (drain(feed), feed.quarantined()) == (["1.csv"], (0, None))
+
+
+def test_a_renamed_or_linked_file_is_not_learned_again(events: Path) -> None:
+    feed = start(events)
+    for day in (1, 2):
+        deliver(events, f"{day}.csv", clicks(day))
+    drain(feed)
+    feed.rewind(1, ["2.csv"])
+    os.renames(events / "0.csv", events / "archive/0.csv")
+    (events / "latest.csv").symlink_to("1.csv")
+    (events / "2.csv").rename(events / "2.csv.poisoned")
+    deliver(events, "3.csv", clicks(1))
+    os.utime(events / "3.csv", (0, 0))
+    assert (drain(feed, 1), feed.quarantined()[0]) == (["3.csv"], 3)
 
 
 def test_the_record_of_a_replaced_driver_is_followed(events: Path) -> None:
