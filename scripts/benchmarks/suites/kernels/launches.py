@@ -31,7 +31,7 @@ IMAGES, TEXT = ((28, 28), 10, 1), ((STEPS,), CHARACTERS, STEPS)
 RECIPES = {"mnist": IMAGES, "lenet": IMAGES, "charlm-transformer": TEXT, "charlm-lstm": TEXT}
 """The input shape, the number of classes and the number of positions of each bundled recipe's data."""
 MICROBATCHES = (1, 2, 4)
-"""Each recipe is counted with its own number of microbatches, and with this one."""
+"""Each recipe is counted with these numbers of microbatches."""
 SMALL_LAUNCH = 1024
 """A launch with fewer work-items leaves most of a GPU idle."""
 
