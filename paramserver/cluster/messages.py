@@ -168,7 +168,8 @@ class PeerHealth(NamedTuple):
     Attributes:
         unreachable: The addresses that it keeps failing to connect to.
         problems: The problems of the slices and schedulers that it serves.
-        checkpoints: The checkpoint of each run whose scheduler it serves.
+        checkpoints: The checkpoint of each run whose scheduler it serves. It is None for a follow
+            run, whose checkpoint is as old as its newest file, which is no problem.
         accepts_few_shards: True if this peer started the cluster, and does not require a shard for
             each replica: it is a run's driver, or its ``cluster.replicas`` is not set.
         rows: Set by a shard that holds slices with sparse tables.
@@ -177,7 +178,7 @@ class PeerHealth(NamedTuple):
 
     unreachable: list[str]
     problems: list[Problem]
-    checkpoints: dict[str, RunCheckpoint]
+    checkpoints: dict[str, RunCheckpoint | None]
     accepts_few_shards: bool = False
     rows: ShardRows | None = None
     transfers: tuple[TransferAverages, ...] = ()

@@ -95,6 +95,7 @@ def test_waiting_is_healthy_but_bad_files_and_outages_are_not(tmp_path: Path) ->
         assert (state["attempt"], state["follow"]["files"], state["stragglers"]) == (1, 1, {})
         assert state["seconds"] < 5
         assert not host.health.problems()
+        assert not host.health.checkpoints(), "the age of the first fit's would raise an alert"
 
         arrive(run, NAN_GRADIENT, 2)
         await asyncio.sleep(5)

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from paramserver.base import (
@@ -86,7 +86,7 @@ class HealthMonitor:
     def __post_init__(self) -> None:
         self._coordinator: Coordinator | None = None
         self._published = HealthReport()
-        self._checkpoints: dict[tuple[str, int, int], RunCheckpoint] = {}
+        self._checkpoints: dict[tuple[str, int, int], RunCheckpoint | None] = {}
         self._leaderless_since: float | None = None
         self._logged: list[Problem] = []
         self.sources: list[Callable[[], list[Problem]]] = []
@@ -111,8 +111,16 @@ class HealthMonitor:
 
     def checkpoints(self) -> dict[str, RunCheckpoint]:
         """Return the latest known checkpoint of each active run, by the run's name."""
-        known = self._published.checkpoints | self.own.checkpoints
-        return {name: known[name] for name in self.view.map.runs if name in known}
+        return self._merge_checkpoints(self.view.map.runs, [self.own])
+
+    def _merge_checkpoints(
+        self, runs: Iterable[str], reports: Iterable[PeerHealth]
+    ) -> dict[str, RunCheckpoint]:
+        """Return the published checkpoints of ``runs``, updated by the peers' ``reports``."""
+        known: dict[str, RunCheckpoint | None] = dict(self._published.checkpoints)
+        for report in reports:
+            known |= report.checkpoints
+        return {name: one for name in runs if (one := known.get(name)) is not None}
 
     def _coordination_problems(self) -> list[Problem]:
         coordinator = self._coordinator
@@ -162,14 +170,13 @@ class HealthMonitor:
         problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
-            if (
-                run["follow"] is not None
-            ):  # its checkpoint is as old as its data, which is no problem
+            key = run["run"], run["attempt"], run["checkpoint"]["number"]
+            if run["follow"] is not None:
+                self._checkpoints[key] = None
                 problems += _follow_problems(run["run"], run["follow"])
                 continue
             directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
-            key = run["run"], run["attempt"], run["checkpoint"]["number"]
             self._checkpoints[key] = previous.get(key) or RunCheckpoint(
                 time=time.time() - checkpoint_age(run), saved=directory is not None
             )
@@ -257,10 +264,7 @@ class HealthMonitor:
             problems = tracker.assess(evidence, now)
             if not problems and now - elected < detector.failure_timeout + NEW_LEADER_HEALTH_DELAY:
                 problems = self._published.problems  # too early to tell that they are resolved
-            known = dict(self._published.checkpoints)
-            for report in evidence.reports.values():
-                known |= report.checkpoints
-            checkpoints = {name: known[name] for name in view.map.runs if name in known}
+            checkpoints = self._merge_checkpoints(view.map.runs, evidence.reports.values())
             rows = limit_reports({name: one.rows for name, one in reports.items() if one.rows})
             if now < rows_due and have_same_slices(rows, self._published.rows):
                 rows = self._published.rows
