@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from paramserver.checkpoint.log import CheckpointLog, LogPosition, parse_position
-from paramserver.checkpoint.manifest import Version
+from paramserver.checkpoint.manifest import MAX_MANIFEST_BYTES, Version, decode_manifest
 from paramserver.checkpoint.runs.chains import read_increment
 from paramserver.checkpoint.runs.saved import Checkpoint, has_log, open_log
 from paramserver.config import RowBlock, merge_blocks
@@ -80,8 +81,9 @@ class VersionReader:
         if not records:
             return False
         position = next((at for at, version in records.items() if version), max(records))
+        content = self._log.directory.read(f"log/{position}.json", MAX_MANIFEST_BYTES) or b""
         try:
-            return self._log.read(position).version != records[position]
+            return _version_in(content) != records[position]
         except BadCheckpoint:
             return True
 
@@ -160,3 +162,9 @@ class VersionReader:
         except BadCheckpoint:  # a full read reports the damage, if ``new`` needs that file
             return None
         return blocks
+
+
+@lru_cache(maxsize=1)
+def _version_in(manifest: bytes) -> Version | None:
+    """Return a manifest's record. It is cached, because decoding would take most of an idle poll."""
+    return decode_manifest(manifest).version

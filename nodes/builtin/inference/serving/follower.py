@@ -71,7 +71,9 @@ class Follower:
 
     def __init__(self, output: Path, service: PredictionService, engine: Engine | None) -> None:
         self._output, self._service, self._engine = output, service, engine
-        self._reader, self._calls = VersionReader(output), StorageCalls(None, STORAGE_TIMEOUT)
+        self._reader = VersionReader(output)
+        # At a lower priority, a busy service would starve the reads of new versions.
+        self._calls = StorageCalls(None, STORAGE_TIMEOUT, niceness=0)
         self._served: _Served | None = None
         self._older: list[Version] = []
         self._damaged: list[Version] = []
