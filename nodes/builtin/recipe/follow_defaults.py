@@ -7,13 +7,17 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data import DataConfig, Dataset
 from nodes.builtin.data.config import TABULAR_FORMATS, infer_source
 from nodes.builtin.data.following.reading import file_path, wait_for_first_file, watch
+from nodes.builtin.data.pipeline.defaults import calendar_parts, span_in_days
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, infer_column
+from nodes.builtin.data.pipeline.unix_times import TIME_NAME, infer_unix_time
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.remote.mirror import local_sources
@@ -30,6 +34,11 @@ MIN_BATCH_SIZE = 32
 """A tiny first file must not leave all later files with minibatches of a few rows."""
 FEW_ROWS = 1000
 """A first file with fewer rows says little about the ranges of numbers in later files."""
+MAX_EVENT_DAYS = 32
+"""Dates that span fewer days in the first file are taken for the times of its events.
+
+Other dates, such as birthdays, will have about the same range in later files.
+"""
 _RECURRING = re.compile(
     r"(?i)user|customer|item|product|movie|film|song|artist|^(uid|sku|ad(_?id)?)$"
 )
@@ -58,9 +67,9 @@ def infer_follow_recipe(
     """Do what `infer_recipe` does, for a recipe whose `data.path` is a follow run's first file."""
     data: dict[str, Any] = {}
     is_open = recipe.data.sparse or (not own_model and may_be_sparse(recipe, given))
-    is_open = is_open and base is None and not recipe.data.pipeline
-    if is_open and (columns := _find_id_columns(recipe.data)):
-        data["pipeline"] = [{"type": "ids", "columns": columns}]
+    has_defaults = base is None and not recipe.data.pipeline and (is_open or not own_model)
+    if has_defaults and (steps := _default_steps(recipe.data, with_ids=is_open)):
+        data["pipeline"] = steps
         config = DataConfig.model_validate(recipe.data.model_dump(exclude_unset=True) | data)
         recipe = recipe.model_copy(update={"data": config})
     document = infer_recipe(recipe, given, base, own_model=own_model)
@@ -68,12 +77,11 @@ def infer_follow_recipe(
     return document | {"data": document["data"] | data, "train": _endless(document["train"])}
 
 
-def _find_id_columns(config: DataConfig) -> list[str]:
-    """Return the columns of the first file in which later files are likely to bring new values.
+def _default_steps(config: DataConfig, *, with_ids: bool) -> list[dict[str, Any]]:
+    """Return steps for the columns of the first file in which later files will bring new values.
 
-    An ordinary run gives a column of 50 users a vocabulary, and leaves it out if they rarely repeat.
-    A follow run could then never learn a new user. A column in which no value repeats is still left
-    out unless its name tells otherwise, because an event's id would add a row for every event.
+    The time of an event gives only its calendar parts. Its elapsed time would be outside the fitted
+    range in every later row, where the model would extrapolate the first file's trend.
     """
     with suppress_echo(), local_sources(config) as local:
         assert local.path is not None
@@ -81,10 +89,31 @@ def _find_id_columns(config: DataConfig) -> list[str]:
         features = choose_features(source, find_labels(source, local.label), local)
         with source.parse(features, head=True) as head:
             sample = head.sample(SAMPLE_ROWS)
-    return [name for name in features if _holds_ids(name, sample[name])]
+    ids = [name for name in features if with_ids and _holds_ids(name, sample[name])]
+    steps: list[dict[str, Any]] = [{"type": "ids", "columns": ids}] if ids else []
+    for name in features:
+        if name not in ids and 0 < (days := _days_spanned(name, sample[name])) < MAX_EVENT_DAYS:
+            steps.append({"type": "date_parts", "columns": [name], "parts": calendar_parts(days)})
+    return steps
+
+
+def _days_spanned(name: str, column: pa.ChunkedArray) -> float:
+    """Return the days that a column of dates or Unix times spans, or 0 for any other column."""
+    source = infer_column(name, column).input
+    if source.is_plain_number and TIME_NAME.search(name):
+        source = infer_unix_time(name, column) or source
+    if source.kind != "date":
+        return 0.0
+    return span_in_days(np.asarray(source.read(column, ValueCounts(strict=False)), np.float64))
 
 
 def _holds_ids(name: str, column: pa.ChunkedArray) -> bool:
+    """Return True if later files are likely to bring new categories in a column.
+
+    An ordinary run gives a column of 50 users a vocabulary, and leaves it out if they rarely repeat.
+    A follow run could then never learn a new user. A column in which no value repeats is still left
+    out unless its name tells otherwise, because an event's id would add a row for every event.
+    """
     kind = infer_column(name, column).input.kind
     if kind not in ("category", "number") or pa.types.is_nested(column.type):
         return False

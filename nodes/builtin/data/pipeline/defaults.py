@@ -91,7 +91,8 @@ class Defaults:
                     name, np.asarray(value, np.float64), min(max_levels, MAX_LEVELS)
                 )
             case "date", np.ndarray():
-                return _date(name, np.asarray(value, np.float64))
+                days = span_in_days(np.asarray(value, np.float64))
+                return [Step("date_parts", name, parts=["elapsed", *calendar_parts(days)])]
             case "category", Strings():
                 few = len(value.distinct().dictionary) <= FEW_VALUES
                 min_count = 1 if few else max(3, len(value.codes) // 5000)
@@ -171,14 +172,17 @@ def _clip(low: float, high: float) -> Step:
     return _CLIP.model_copy(update={"min": low, "max": high})
 
 
-def _date(name: str, seconds: Doubles) -> list[Step]:
-    """Return the step that extracts the elapsed time and the calendar parts of a date column.
+def span_in_days(seconds: Doubles) -> float:
+    """Return the time from the earliest to the latest of some Unix times, which may be missing."""
+    known = seconds[~np.isnan(seconds)]
+    return float(np.ptp(known)) / DAY if len(known) else 0.0
+
+
+def calendar_parts(days: float) -> list[DatePart]:
+    """Return the calendar parts to extract from a column whose training dates span ``days``.
 
     A part is extracted only if the training dates span its cycle. For example, the month needs about a
     year of dates, since later dates would otherwise have months that the model has never seen.
     """
-    known = seconds[~np.isnan(seconds)]
-    days = np.ptp(known) / DAY if len(known) else 0.0
     cycles: dict[DatePart, float] = {"month": 360, "weekday": 6, "hour": 0}
-    parts = ["elapsed", *(part for part, length in cycles.items() if days >= length)]
-    return [Step("date_parts", name, parts=parts)]
+    return [part for part, length in cycles.items() if days >= length]

@@ -19,7 +19,7 @@ from paramserver.base import Doubles
 RECENT = 631_152_000, 2_208_988_800
 """The Unix times of 1990 and 2040. Only numbers between them are recognized without a `cast`."""
 
-_TIME_NAME = re.compile(
+TIME_NAME = re.compile(
     r"(?i:time|date|stamp|epoch|unix|created|updated|modified"
     r"|(^|[\W_])(ts|dt|utc|when)([\W_]|$)|[\W_](at|on)([\W_][mun]?s)?$)|[a-z](At|On|Ts)$"
 )
@@ -61,9 +61,9 @@ def with_unix_times(inferred: InferredType, array: pa.Array) -> InferredType:
     if np.ptp(sizes) < DAY * TICKS[source.time_unit]:  # a date would lose the fractions of seconds
         return inferred
     recent, meaning = _are_recent(sizes, source), f"Unix times in {source.time_unit}"
-    if recent.all() and _TIME_NAME.search(name):
+    if recent.all() and TIME_NAME.search(name):
         return InferredType(source, remark=f"is read as {meaning}: a cast step can change that")
-    if recent.all() or _TIME_NAME.search(name):
+    if recent.all() or TIME_NAME.search(name):
         step = f'{{ type = "cast", columns = {json.dumps(name)}, to = "date" }}'
         remark = f"may hold {meaning}: to use their hour and weekday, add {step} to data.pipeline"
         return replace(inferred, remark=remark)

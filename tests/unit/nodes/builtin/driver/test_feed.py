@@ -112,6 +112,23 @@ def test_few_users_in_the_first_file_do_not_become_a_vocabulary(events: Path) ->
     assert len(seen) == 20
 
 
+@pytest.mark.parametrize("sparse", ["true", "false"])
+def test_the_times_of_later_events_are_not_unusual(events: Path, sparse: str) -> None:
+    for day in (0, 5):
+        lines = ["user_id,seen,ts,born,clicked"]
+        for hour in range(24):
+            seen, unix = f"2024-03-1{day} {hour:02}:00", 1_700_000_000 + 3600 * (24 * day + hour)
+            lines.append(f"{hour % 3},{seen},{unix},{1970 + hour}-01-20,{hour % 2}")
+        deliver(events, f"{day}.csv", "\n".join(lines).encode())
+    feed = start(events, f"data.sparse={sparse}")
+    with record_echo() as notes:
+        assert drain(feed) == ["5.csv"]
+    assert not notes
+    assert feed._fitted.schema.tabular is not None
+    fitted = feed._fitted.schema.tabular.pipeline
+    assert all(part in fitted for part in ("seen:hour", "ts:hour", "born:elapsed"))
+
+
 def test_a_dense_model_warns_of_its_vocabulary(events: Path) -> None:
     deliver(events, "0.csv", b"city,event_id,clicked\na,1,0\nb,2,1\na,3,1\n")
     fitted = start(events)._fitted
