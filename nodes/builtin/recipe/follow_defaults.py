@@ -92,7 +92,8 @@ def _default_steps(config: DataConfig, *, with_ids: bool) -> list[dict[str, Any]
     ids = [name for name in features if with_ids and _holds_ids(name, sample[name])]
     steps: list[dict[str, Any]] = [{"type": "ids", "columns": ids}] if ids else []
     for name in features:
-        if name not in ids and 0 < (days := _days_spanned(name, sample[name])) < MAX_EVENT_DAYS:
+        days = _days_spanned(name, sample[name])
+        if name not in ids and 0 < days < MAX_EVENT_DAYS:
             steps.append({"type": "date_parts", "columns": [name], "parts": calendar_parts(days)})
     return steps
 

@@ -106,6 +106,7 @@ def test_each_answer_equals_predict_with_the_version_that_it_names(
         service = start("serve live --follow --listen 0")
         trainer, checkpoints = start(TRAIN), tmp_path / "live/checkpoints"
         service.wait_until(lambda: "/predict" in service.stderr)
+        service.wait_until(lambda: "live: waiting for a version" in service.stderr)
         add_file(tmp_path, 1, rng)
         trainer.wait_until(lambda: "serving version 1 " in service.stderr)
         load = Load(re.findall(r"http://(\S+)/predict", service.stderr)[0])

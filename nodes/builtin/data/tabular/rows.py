@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from nodes.builtin.data.config import DataConfig, Task
+from nodes.builtin.data.config import DataConfig, Task, drop_columns_option
 from nodes.builtin.data.encoded import Encoded, Labels, Mask, invalid_weights
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
@@ -142,6 +142,7 @@ class RowReader:
         config: A recipe's `data` section, which supplies `missing` and `on_error`.
         split_column: The column by which the rows are split, which every row needs like its label.
         counts: Receives the counts of unusual values.
+        may_drop: True if the features are still being chosen, so that `data.drop` can leave one out.
     """
 
     def __init__(
@@ -153,8 +154,10 @@ class RowReader:
         config: DataConfig,
         split_column: SplitColumn | None = None,
         counts: ValueCounts | None = None,
+        *,
+        may_drop: bool = False,
     ) -> None:
-        self._split_column = split_column
+        self._split_column, self._may_drop = split_column, may_drop
         self._data, self._features, self._target = data, features, target
         self._parsers = {
             one.name: Input(name=one.name, kind="number") if one.numeric else one
@@ -163,6 +166,7 @@ class RowReader:
         }
         self._missing = config.missing if target is not None else "impute"
         self._skip = config.on_error == "skip" and target is not None
+        self._dropped = config.drop
         self.counts = counts or ValueCounts()
         self._bad_files: list[tuple[str, str]] = []
         self._bad_count = 0
@@ -286,6 +290,9 @@ class RowReader:
                     continue
                 if not self._skip:
                     advice = f": fix it, or {SKIP_ADVICE}" if self._target is not None else ""
+                    if self._may_drop and error.column in self._features:
+                        option = drop_columns_option([*self._dropped, error.column])
+                        advice += f", or leave the column out with {option}"
                     raise self._error(chunk, mask, f"{error}{advice}") from None
                 chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
             except DataError as error:

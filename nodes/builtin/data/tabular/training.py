@@ -434,7 +434,13 @@ class _TrainingRows:
     def _reader(self) -> RowReader:
         inputs = (one.input for one in self.formats.values())
         return RowReader(
-            self.data, self.features, inputs, self.target, self.config, self._split_column
+            self.data,
+            self.features,
+            inputs,
+            self.target,
+            self.config,
+            self._split_column,
+            may_drop=self.config.columns is None,
         )
 
     def _splitter(self) -> Splitter | ColumnSplitter:

@@ -102,9 +102,12 @@ class Follower:
     async def _keep_polling(self) -> None:
         is_remote = isinstance(self._output, ObjectUrl)
         interval = STORE_POLL_INTERVAL if is_remote else FOLDER_POLL_INTERVAL
+        await self.poll()
+        if self._served is None:  # a mistyped path would otherwise look like success
+            echo(f"{self._output}: waiting for a version from `paramserver train --follow`")
         while True:
-            await self.poll()
             await asyncio.sleep(ERROR_DELAY if self._failure else interval)
+            await self.poll()
 
     async def poll(self) -> None:
         """Take up the newest intact version. After a failure, the service keeps the one that it has.

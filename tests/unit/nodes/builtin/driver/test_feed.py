@@ -129,6 +129,17 @@ def test_the_times_of_later_events_are_not_unusual(events: Path, sparse: str) ->
     assert all(part in fitted for part in ("seen:hour", "ts:hour", "born:elapsed"))
 
 
+def test_only_the_first_file_can_drop_a_column_with_a_bad_cell(events: Path) -> None:
+    feed = start(events)
+    rows = "".join(f"1,{row}.5,{row % 2}\n" for row in range(60))
+    deliver(events, "1.csv", f"user_id,price,clicked\n{rows}1,C7,0\n".encode())
+    assert drain(feed) == []
+    assert "data.drop" not in str(feed.quarantined())
+    (events / "0.csv").unlink()
+    with pytest.raises(UserError, match=r"--set data\.drop=user_id,price"):
+        recipe_for(events, "data.drop=user_id")
+
+
 def test_a_dense_model_warns_of_its_vocabulary(events: Path) -> None:
     deliver(events, "0.csv", b"city,event_id,clicked\na,1,0\nb,2,1\na,3,1\n")
     fitted = start(events)._fitted
