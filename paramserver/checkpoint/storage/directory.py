@@ -268,11 +268,10 @@ class LocalDirectory(Directory):
         """See `Directory.list`."""
         sizes: dict[str, int] = {}
         with self._errors("list", prefix), contextlib.suppress(FileNotFoundError):
-            for name in sorted(os.listdir(self._root / prefix)):
-                key = f"{prefix}/{name}" if prefix else name
+            for entry in sorted(os.scandir(self._root / prefix), key=lambda entry: entry.name):
+                key = f"{prefix}/{entry.name}" if prefix else entry.name
                 with contextlib.suppress(FileNotFoundError):
-                    path = self._root / key
-                    sizes |= self.list(key) if path.is_dir() else {key: path.stat().st_size}
+                    sizes |= self.list(key) if entry.is_dir() else {key: entry.stat().st_size}
         return sizes
 
     def delete(self, keys: Sequence[str]) -> None:

@@ -109,6 +109,7 @@ class Follower:
             )
         else:
             await self._take_over(self.newest)
+            await self._blocking(self._saver.delete_leftovers)
         while True:
             file = self._file = await self._wait_for_file()
             data = DataFile(escape_controls(file.name), file.fingerprint, file.examples)

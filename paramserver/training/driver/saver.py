@@ -240,6 +240,13 @@ class RunSaver:
             raise StorageFailed(f"cannot write a checkpoint in {self._output}: {error}") from error
         return sorted(directory.iterdir())
 
+    def delete_leftovers(self) -> None:
+        """Delete what killed drivers have left of the temporary folders of their versions. Blocks."""
+        for folder in self._output.glob(".checkpoint-????????"):
+            with contextlib.suppress(OSError):
+                (folder / MODEL_INFO_FILE).unlink(missing_ok=True)
+                folder.rmdir()
+
     async def _check_divergence(self, checkpoint: Checkpoint) -> None:
         task, table = self._plan.task, self._spec.table
         if table.size > MAX_PROBED_PARAMETERS:
