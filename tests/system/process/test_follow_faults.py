@@ -118,7 +118,10 @@ def test_kills_and_an_undone_file_do_not_change_the_model(
         assert newest == restored + last - poison
 
         (events / name_of(poison)).unlink()
-        stop_after(start(calm, "--peers", "1"), calm, last)
+        trainer = start(calm, "--peers", "1")
+        for milestone in range(1, last, 20):  # slow progress is not a hang
+            wait_for_day(trainer, calm, milestone)
+        stop_after(trainer, calm, last)
     assert sha256(output) == sha256(calm)
 
     # A stopped run's model and result follow a rollback too.
