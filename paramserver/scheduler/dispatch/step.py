@@ -12,6 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from operator import attrgetter
 
 from paramserver.base import PeerId, Span, pluralize, report_interval
@@ -25,7 +26,7 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_shares,
     planned_speeds,
 )
-from paramserver.scheduler.messages import AssignedWindow, DataFile, StepPlan
+from paramserver.scheduler.messages import AssignedWindow, DataFile, MicrobatchDone, StepPlan
 from paramserver.scheduler.state.journal import MAX_EVENTS, Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
@@ -342,20 +343,36 @@ class BspSteps:
         begun = bisect_right(self.assignments, step, key=attrgetter("window.step"))
         return self.assignments[begun - 1] if self.number <= step < self.horizon else None
 
-    def record(self, worker: Worker, step: int, index: int, sums: MetricSums) -> None:
-        """Record a microbatch's metrics. Duplicates and closed steps are ignored.
+    def record(self, worker: Worker, microbatches: Sequence[MicrobatchDone]) -> None:
+        """Record the metrics of a report's microbatches. Duplicates and closed steps are ignored.
 
         Raises:
-            BadMessage: The step has no microbatch with that index and size.
+            BadMessage: A step has no microbatch with that index and size.
         """
-        if step < self.number:
-            return
-        item = self._assignment(step)
-        exists = item is not None and 0 <= index < item.window.microbatches
-        if item is None or not exists or sums.examples != len(item.window.microbatch(step, index)):
-            raise BadMessage(f"step {step} has no microbatch {index} with {sums.examples} examples")
-        if self.results.setdefault(step, {}).setdefault(index, sums) is sums:
-            worker.examples += sums.examples
+        similar, sizes = range(0), tuple[int, ...]()
+        for step, index, examples, sums, weight in microbatches:
+            if step < self.number:
+                continue
+            if step not in similar:
+                similar, sizes = self._microbatch_sizes(step)
+            if not 0 <= index < len(sizes) or examples != sizes[index]:
+                raise BadMessage(f"step {step} has no microbatch {index} with {examples} examples")
+            results = self.results.setdefault(step, {})
+            if index not in results:
+                results[index] = MetricSums(examples, sums, weight)
+                worker.examples += examples
+
+    def _microbatch_sizes(self, step: int) -> tuple[range, tuple[int, ...]]:
+        """Return the steps from `step` on that are divided like it, and their microbatches' sizes.
+
+        Both are empty if `step` is not open.
+        """
+        if (item := self._assignment(step)) is None:
+            return range(0), ()
+        window = item.window
+        examples, count = len(window.minibatch(step)), window.microbatches
+        last = window.end - 1  # only this step may be short
+        return range(step, max(last, step + 1)), _part_sizes(examples, count)
 
     def record_committed(self, committed: int) -> None:
         """Record that the shards have committed all steps before `committed`.
@@ -448,3 +465,10 @@ class BspSteps:
     def loss_of(self, step: int) -> tuple[int, float] | None:
         """Return (examples, loss sum) of `step` if it is the last closed step, else None."""
         return (self.last_sums.examples, self.last_sums.loss) if step == self.number - 1 else None
+
+
+@lru_cache(maxsize=16)
+def _part_sizes(examples: int, count: int) -> tuple[int, ...]:
+    """Return the sizes of the `count` microbatches of a step with this many examples."""
+    window = Window(step=0, epoch=0, start=0, stop=examples, stride=examples, microbatches=count)
+    return tuple(len(window.microbatch(0, index)) for index in range(count))

@@ -349,8 +349,7 @@ def _record_steps(
     run: Run, worker: Worker, report: Report, progress: StepProgress, now: float
 ) -> None:
     """Record the microbatch results and the progress in a BSP worker's report, and advance the run."""
-    for step, microbatch, examples, sums, weight in report.microbatches:
-        run.step.record(worker, step, microbatch, MetricSums(examples, sums, weight))
+    run.step.record(worker, report.microbatches)
     run.step.record_committed(progress.committed)
     assignment.record_progress(run, worker, progress, now, computed=bool(report.microbatches))
     run.advance_steps(now, worker)
