@@ -21,6 +21,12 @@ KnownIds = Callable[[npt.NDArray[np.int64]], npt.NDArray[np.bool_]]
 """Returns a mask of the ids for which a model has weights."""
 
 
+MIN_ASSIGNED_CELLS = 1 << 13
+"""`np.add.at` holds the GIL, which stalls training while another thread reads ahead. From this many
+entries on, it pays to check that no cell repeats, and then to assign them instead.
+"""
+
+
 @dataclass(frozen=True, eq=False)
 class Sparse:
     """A matrix [rows, width] in compressed sparse row (CSR) format, as in SciPy.
@@ -230,7 +236,10 @@ class Encoded:
             out[:, first:] = 0
             starts, indptr = np.arange(first, rows * width, width), self.sparse.indptr
             cells = starts.repeat(indptr[1:] - indptr[:-1]) + self.sparse.indices
-            np.add.at(out.reshape(-1), cells, self.sparse.values)
+            if len(cells) >= MIN_ASSIGNED_CELLS and (cells[1:] > cells[:-1]).all():
+                out.reshape(-1)[cells] = self.sparse.values
+            else:
+                np.add.at(out.reshape(-1), cells, self.sparse.values)
         return out
 
 
