@@ -150,7 +150,7 @@ class FileFeed:
         if position in self._log.problems and name not in self._log.excluded:
             return True
         self._changed[name] = stamp
-        echo(f"warning: {self._root / name}: {_CHANGED}")
+        echo(_printable(f"warning: {self._root / name}: {_CHANGED}"))
         return False
 
     def _record(self, name: str, stamp: FileStamp) -> None:
@@ -171,7 +171,7 @@ class FileFeed:
         if not self._log.append(record):
             self._offer(None)
         elif record.problem is not None:
-            echo(f"warning: quarantined {self._root / name}: {record.problem}")
+            echo(_printable(f"warning: quarantined {self._root / name}: {record.problem}"))
 
     def _refuse_duplicate(self, file: FileRecord) -> None:
         """Raise `DataError` if a file is an earlier one that was renamed or linked.

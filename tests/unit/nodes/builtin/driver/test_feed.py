@@ -174,7 +174,8 @@ def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
         assert drain(feed) == drain(feed) == ["8.csv"]
     assert len(lines) == feed.quarantined()[0] == len(bad), lines
     for (name, content), line in zip(bad.items(), lines, strict=True):
-        assert line.startswith(f"warning: quarantined {events / name}: ")
+        shown = name.replace("\udcff", r"\udcff")
+        assert line.startswith(f"warning: quarantined {events / shown}: ")
         assert (events / name).read_bytes() == content
     deliver(events, "5-label.csv", clicks(5))
     (events / "1-empty.csv").unlink()
