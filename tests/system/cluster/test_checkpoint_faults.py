@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from nodes.builtin.driver.detached import submitting
-from paramserver.checkpoint import MIN_KEPT, CheckpointLog, StorageCalls, load_latest
+from paramserver.checkpoint import MIN_KEPT, Checkpoint, CheckpointLog, StorageCalls, load_latest
 from paramserver.checkpoint.messages import StoragePath
 from paramserver.checkpoint.runs import checkpointer
 from paramserver.checkpoint.slices.files import FolderFiles
@@ -41,7 +41,7 @@ async def test_only_a_full_disk_lowers_the_number_of_checkpoints(
     failure = StorageFailed(f"cannot write: {os.strerror(code)}")
     with (
         mock.patch.object(FolderFiles, "write", side_effect=failure),
-        mock.patch.object(CheckpointLog, "collect") as collect,
+        mock.patch.object(CheckpointLog, "collect", return_value=None) as collect,
     ):
         assert await checkpoint_once(tmp_path) == (None, str(failure))
     assert min(call.args[0] for call in collect.call_args_list) == kept
@@ -63,7 +63,9 @@ async def test_checkpoint_is_relayed_at_once_if_a_shard_has_lost_its_mount(tmp_p
 async def test_damage_to_the_last_checkpoint_is_reported_and_spares_the_model(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with mock.patch.object(FolderFiles, "read", side_effect=BadCheckpoint("a slice is damaged")):
+    with mock.patch.object(
+        Checkpoint, "read_slice_file", side_effect=BadCheckpoint("a slice is damaged")
+    ):
         result, weights = await train(recipe_of(train__epochs=1), tmp_path, both=1)
     assert (result.status, weights.size > 0) == ("done", True)
     assert "a slice is damaged" in caplog.text

@@ -18,6 +18,7 @@ from paramserver.checkpoint.messages import (
     PendingFile,
     PinSlices,
     RelayFile,
+    StoredSlice,
     WriteSlices,
 )
 from paramserver.client.connect import Client, connect
@@ -187,9 +188,9 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
     fresh = np.zeros(10, np.float32)
     await rig.client.create_table("fresh", fresh)
     attempts: list[tuple[Any, Floats]] = [
-        (LoadSlices("t", "c", "f", slices, [(-5, 0, [])] * len(slices)), ONE),
-        (LoadSlices("t", "c", "f", slices, [(1 << 60, 0, [])] * len(slices)), ONE),
-        (LoadSlices("t", "c", "../f", slices, [(0, 0, [])] * len(slices)), ONE),
+        (LoadSlices("t", "c", "f", slices, [StoredSlice(-5, 0, [])] * len(slices)), ONE),
+        (LoadSlices("t", "c", "f", slices, [StoredSlice(1 << 60, 0, [])] * len(slices)), ONE),
+        (LoadSlices("t", "c", "../f", slices, [StoredSlice(0, 0, [])] * len(slices)), ONE),
         (WriteSlices("t", "c", "../f", 0), ONE[:0]),
         (RelayFile("t", "c", PendingFile(0, 0, 1 << 40)), ONE),
         (RelayFile("t", "c", PendingFile(-1, 0, 0)), ONE),
@@ -218,7 +219,7 @@ async def test_failed_requests_leak_no_memory_and_change_no_weights(rig: Rig) ->
             assert "internal error" not in str(caught.value)
         assert rig.held == 0, message
     for message, error in (  # the table belongs to no run, and has no storage
-        (LoadSlices("t", "c", "f", slices, [(0, 0, [])] * len(slices)), WrongAttempt),
+        (LoadSlices("t", "c", "f", slices, [StoredSlice(0, 0, [])] * len(slices)), WrongAttempt),
         (PinSlices("t", "c", slices), WrongAttempt),
         (WriteSlices("t", "c", "f", 0), NotReady),
         (RelayFile("t", "c", PendingFile(0, 0, 0)), NotReady),
