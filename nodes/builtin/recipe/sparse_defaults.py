@@ -26,8 +26,8 @@ from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES
 
 BATCH_RANGE, LARGE_BATCH = (32, 1024), 4096
 MAX_EPOCHS = 15
-CONTINUED_EPOCHS = 3
-"""The most epochs of a warm start. Further passes over one day's data would outweigh all earlier data,
+MAX_WARM_START_EPOCHS = 3
+"""The default limit for a warm start. More passes over one day's data would outweigh all earlier data,
 and that day has too few validation rows for early stopping to notice.
 """
 PATIENCE = 3
@@ -135,6 +135,6 @@ def _schedule(size: IdSize, given: TrainConfig, *, continues: bool) -> dict[str,
     batch_size = max(min(batch_size if rows < LARGE_ROWS else LARGE_BATCH, fitting, rows), least)
     epochs = min(max(math.ceil(MAX_EXAMPLES / rows), MIN_EPOCHS), MAX_EPOCHS)
     epochs = max(epochs, min(math.ceil(MIN_STEPS * batch_size / rows), MAX_TINY_EPOCHS))
-    epochs = min(epochs, CONTINUED_EPOCHS) if continues else epochs
+    epochs = min(epochs, MAX_WARM_START_EPOCHS) if continues else epochs
     chosen = {"batch_size": batch_size, "epochs": epochs}
     return chosen | given.model_dump(include=given.model_fields_set & chosen.keys())
