@@ -1,13 +1,18 @@
 """Small work runs inline and large work on the device's threads, always in order."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
 import numpy as np
 import pytest
 
 from paramserver_kernels.device import device as device_module
+from paramserver_kernels.device import native_launch
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import vectors
+from tests.device.arrays import get
 
 
 @pytest.fixture
@@ -91,3 +96,43 @@ def test_replay_is_identical_on_both_queues(
         inline.wait()
         results.append(actual)
     assert (results[0] == results[1]).all()
+
+
+@pytest.mark.parametrize("accepted", [0, 1, 3])
+def test_each_inline_launch_runs_once_although_the_native_call_fails(
+    inline: OpenCLEngine, monkeypatch: pytest.MonkeyPatch, accepted: int
+) -> None:
+    counter = filled(inline, 16, 0.0)
+    with inline.recording() as replay:
+        for shift in (1.0, 10.0, 100.0):
+            vectors.affine(inline, counter, counter, shift=shift)
+    inline.wait()
+    enqueue, calls = native_launch._ENQUEUE, []
+
+    def flaky(*arguments: object) -> int:
+        calls.append(arguments)
+        return enqueue(*arguments) if len(calls) <= accepted else -5
+
+    monkeypatch.setattr(native_launch, "_ENQUEUE", flaky)
+    replay()
+    assert len(calls) == min(accepted + 1, 3)
+    assert (get(inline, counter) == 111).all()
+
+
+def test_threads_run_inline_kernels_at_the_same_time(inline: OpenCLEngine) -> None:
+    """Without the GIL, a worker and a shard can both be inside PoCL's single-threaded device."""
+
+    def count(engine: OpenCLEngine) -> None:
+        counter = engine.staging((1024,))
+        counter.put(np.zeros(1024, np.float32))
+        with engine.recording() as replay:
+            for _ in range(4):
+                vectors.affine(engine, counter.array, counter.array, shift=1.0)
+        for replays in range(1, 200):
+            replay()
+            counter.fetch()
+            engine.wait()
+            assert (counter.host == 4 * replays).all()
+
+    with closing(OpenCLEngine(inline.info)) as other, ThreadPoolExecutor(2) as threads:
+        list(threads.map(count, (inline, other)))

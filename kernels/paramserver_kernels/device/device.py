@@ -31,7 +31,7 @@ THREAD_WAKE_NS = 15e3
 MAX_INLINE_NS = 1e7
 """The most work, in nanoseconds, that may run in the calling thread.
 
-Such work blocks the other Python threads. The limit matters only on a device with one core. With more
+Such work may block other Python threads. The limit matters only on a device with one core. With more
 cores, PoCL's worker threads are already the faster choice for much less work.
 """
 COPY_NS_PER_BYTE = 0.1

@@ -21,7 +21,6 @@ For example, a step with dropout is recorded for minibatches of 64 examples:
   own recording. `nodes.builtin.worker.learner` keeps one recording for each such case.
 """
 
-import ctypes
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -32,6 +31,7 @@ from pyopencl import enqueue_nd_range_kernel as enqueue
 
 from paramserver_kernels.device.device import DeviceContext, Launch
 from paramserver_kernels.device.error_translation import translate_error
+from paramserver_kernels.device.native_launch import NativeLaunches
 from paramserver_kernels.errors import KernelError
 
 
@@ -90,9 +90,9 @@ class Kernel:
                 if id(queue) not in self._warm_queues:
                     self._warm_queues.add(id(queue))
                     self._kernel.set_args(*args)
-                    if _enqueue_without_gil(queue, self._kernel, grid, group):
-                        device.last_event = cl.enqueue_marker(queue)
-                        return
+                    first = Launch(self._kernel, grid, group, args, work)
+                    device.last_event = NativeLaunches(queue, [first]).enqueue()
+                    return
                 device.last_event = self._kernel(queue, grid, group, *args)
             return
         kernel = self._create()
@@ -103,23 +103,6 @@ class Kernel:
         device.recorded.append(Launch(kernel, grid, group, args, work))
 
 
-def _enqueue_without_gil(
-    queue: Any, kernel: Any, grid: tuple[int, ...], group: tuple[int, ...]
-) -> bool:
-    """Enqueue a kernel through ctypes, and return True if that succeeded.
-
-    Some drivers compile a kernel inside its first enqueue, which can take many seconds. pyopencl holds
-    the GIL during that call, which would stop the peer's heartbeats, whereas ctypes releases the GIL.
-    After a failure, the caller repeats the launch through pyopencl, which raises a proper error.
-    """
-    # Symbols are also looked up in the extension's dependencies, such as the ICD loader.
-    function = getattr(ctypes.CDLL(cl._cl.__file__), "clEnqueueNDRangeKernel", None)
-    sizes = ctypes.c_size_t * len(grid)
-    handles = ctypes.c_void_p(queue.int_ptr), ctypes.c_void_p(kernel.int_ptr)
-    shape = len(grid), None, sizes(*grid), sizes(*group)
-    return function is not None and function(*handles, *shape, 0, None, None) == 0
-
-
 class RecordedLaunches:
     """A recorded sequence of kernel launches. Calling the object replays them."""
 
@@ -127,6 +110,7 @@ class RecordedLaunches:
         self._device = device
         self.launches: list[Launch] = []
         self._inline: bool | None = None
+        self._native: NativeLaunches | None = None
 
     def __call__(self) -> None:
         """Enqueue all recorded launches without blocking."""
@@ -136,6 +120,11 @@ class RecordedLaunches:
             self._inline = device.should_run_inline(work, len(launches))
         try:
             queue = device.queue_for(self._inline)
+            if queue is device.inline and launches:
+                if self._native is None:
+                    self._native = NativeLaunches(queue, launches)
+                device.last_event = self._native.enqueue()
+                return
             gate = device.gate(queue) if len(launches) > 1 else None
             wait_for = None if gate is None else [gate]
             try:

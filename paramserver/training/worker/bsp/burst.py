@@ -142,13 +142,12 @@ class Bursts:
         transaction, deadline = burst.transaction, burst.started + BURST_SECONDS
         with transaction.working_in(self._weights):
             for step, window, microbatches in self._steps(burst):
-                if (total := self._sum(burst, step, window.epoch, microbatches)) is None:
+                if (summed := self._sum(burst, step, window.epoch, microbatches)) is None:
                     return
+                values, total = summed
                 computed, rate = self._now(), window.learning_rate
-                goes_on = transaction.apply(
-                    total.values, total.examples, total.weight, total.norm, rate
-                )
-                self._free_buffers.append(total.values)
+                goes_on = transaction.apply(values, total.examples, total.weight, total.norm, rate)
+                self._free_buffers.append(values)
                 now = self._now()
                 burst.examples += total.examples
                 burst.update_seconds += now - computed
@@ -165,9 +164,10 @@ class Bursts:
 
     def _sum(
         self, burst: Burst, step: int, epoch: int, microbatches: Sequence[_Microbatch]
-    ) -> PartialSum | None:
-        """Return the gradient of a whole step, or None if a microbatch's result is not finite."""
-        summation, free = Summation(self._table_name, step), self._free_buffers
+    ) -> tuple[Floats, StepResult | PartialSum] | None:
+        """Return a step's gradient and its totals, or None if a microbatch's result is not finite."""
+        summation = Summation(self._table_name, step) if len(microbatches) > 1 else None
+        free = self._free_buffers
         for leaf, span, info in microbatches:
             out = free.pop() if free else aligned(self._weights.size)
             weights = None if info.microbatch else self._weights
@@ -176,8 +176,12 @@ class Bursts:
                 burst.not_finite = result, leaf.describe(step)
                 return None
             burst.results.append((info, result))
-            free += summation.add(leaf, result, out)
-        return summation.stack[0]
+            if summation is not None:
+                free += summation.add(leaf, result, out)
+        if summation is None:
+            return out, result
+        (total,) = summation.stack
+        return total.values, total
 
 
 def _plan(share: Share, step: int, leaves: Sequence[Leaf]) -> list[_Microbatch]:
