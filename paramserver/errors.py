@@ -4,6 +4,7 @@
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── BadCheckpoint
+    │   ├── UnsupportedFormat
     │   ├── UnknownVersion
     │   ├── DirectoryInUse
     │   ├── LockLost
@@ -106,6 +107,14 @@ class ConfigurationError(UserError):
 
 class BadCheckpoint(UserError):
     """A checkpoint is corrupt, incomplete, or belongs to another run."""
+
+
+class UnsupportedFormat(UserError):
+    """A stored file is intact, but has a format that this release cannot read, such as a newer one.
+
+    This is deliberately not a `BadCheckpoint`, whose handlers fall back to an older checkpoint and let
+    the damaged one be deleted.
+    """
 
 
 class UnknownVersion(UserError):

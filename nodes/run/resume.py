@@ -28,7 +28,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from nodes.run.settings import RunSettings, Settings, check_protected_keys
-from paramserver.checkpoint import Checkpoint, load_latest
+from paramserver.checkpoint import Checkpoint, load_latest, newest_manifest, run_location
 from paramserver.config import ClusterConfig, LoadedConfig, load
 from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
 from paramserver.training import Resume, is_locked
@@ -43,10 +43,11 @@ def latest(folder: Path) -> Checkpoint:
 
     Raises:
         BadCheckpoint: There is no checkpoint, or all checkpoints are corrupt.
+        UnsupportedFormat: A newer release has continued the run.
         UserError: The run is still in progress and has no checkpoint yet.
     """
     try:
-        return load_latest(folder)
+        checkpoint = load_latest(folder)
     except BadCheckpoint:
         if is_locked(folder):
             raise UserError(
@@ -54,6 +55,9 @@ def latest(folder: Path) -> Checkpoint:
                 "it first"
             ) from None
         raise
+    if checkpoint.is_named:  # resuming would supersede any later checkpoints of a newer release
+        newest_manifest(run_location(folder))
+    return checkpoint
 
 
 def stored_settings(model: type[Settings], checkpoint: Checkpoint, document: object) -> Settings:

@@ -10,6 +10,7 @@ protocol and no configuration key. Each stands alone; `timing` is the one to rea
     identity          the names and incarnations of peers
     hosts             DNS lookups and TCP connections
     files             atomic writes, and reads that cannot hang on special files
+    formats           the versions of stored formats, and the refusal of newer ones
     arrays, spans     aligned float32 arrays; half-open ranges of indices
     histogram         a histogram of integers in bounded memory
     wording           formatting of text for users, and output to stderr
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
         regular_file_size,
         write_atomic,
     )
+    from paramserver.base.formats import StoredFormat
     from paramserver.base.histogram import Count, Histogram
     from paramserver.base.hosts import connect_to, local_address, reachable_address, resolve_host
     from paramserver.base.identity import (

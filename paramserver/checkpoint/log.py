@@ -277,18 +277,15 @@ class CheckpointLog:
         """Return the manifest of a checkpoint.
 
         Raises:
-            BadCheckpoint: The manifest is missing or corrupt, or has another format; see
-                `decode_manifest`.
+            BadCheckpoint: The manifest is missing or corrupt.
+            UnsupportedFormat: A newer release has written it.
         """
         key = f"log/{position}.json"
         if (content := self.directory.read(key, MAX_MANIFEST_BYTES)) is None:
             raise self.damaged(key, "no such file")
         try:
-            return decode_manifest(content)
+            return decode_manifest(content, f"{self.location}/{key}")
         except BadCheckpoint as error:
-            if error.detail.get("intact"):
-                text = f"{self.location}/{key}: {error}: use the version that wrote it"
-                raise BadCheckpoint(text, intact=True) from None
             raise self.damaged(key, str(error)) from None
 
     def _read_if_intact(self, position: LogPosition) -> Manifest | None:
@@ -349,10 +346,13 @@ class CheckpointLog:
         """Return the intact manifests at ``positions``. Those of the last call are not parsed again."""
         found, summaries = {}, {}
         for position in positions:
-            content = self.directory.read(f"log/{position}.json", MAX_MANIFEST_BYTES) or b""
+            key = f"log/{position}.json"
+            content = self.directory.read(key, MAX_MANIFEST_BYTES) or b""
             digest = blake3(content).digest()
             with contextlib.suppress(BadCheckpoint):
-                summary = self._summaries.get(digest) or Summary.of(decode_manifest(content))
+                summary = self._summaries.get(digest) or Summary.of(
+                    decode_manifest(content, f"{self.location}/{key}")
+                )
                 found[position] = summaries[digest] = summary
         self._summaries = summaries
         return found

@@ -11,7 +11,7 @@ from typing import Annotated, NamedTuple, Self
 
 from pydantic import Field, ValidationError, model_validator
 
-from paramserver.base import content_hash
+from paramserver.base import StoredFormat
 from paramserver.checkpoint.messages import FileName, StoredSlice
 from paramserver.cluster.messages import Folder
 from paramserver.config import FrozenModel, RunSpec, TableSpec
@@ -19,7 +19,8 @@ from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress
 
-FORMAT = "paramserver-checkpoint/8"
+FORMAT = StoredFormat("paramserver-checkpoint", version=9, oldest=9)
+"""Covers the manifest and every file that it lists, because the manifest is always read first."""
 MAX_MANIFEST_BYTES = 32 << 20
 
 
@@ -166,40 +167,29 @@ def slice_file_name(index: int, number: int) -> str:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     """Return a manifest as JSON, with its format and a checksum."""
-    document = {"format": FORMAT, **manifest.model_dump(mode="json")}
+    document = manifest.model_dump(mode="json")
     if manifest.run is not None:
         document["run"]["progress"] = manifest.run.progress.to_dict()
-    return json.dumps({**document, "checksum": _checksum(document)}).encode()
+    return FORMAT.encode(document)
 
 
-def decode_manifest(content: bytes) -> Manifest:
+def decode_manifest(content: bytes, where: str = "the manifest") -> Manifest:
     """Parse a manifest. It is validated even if its checksum matches, because it may be forged.
 
     Raises:
-        BadCheckpoint: It is corrupt, or has another format. ``detail["intact"]`` is True if it has
-            another format and a matching checksum, so that another version may be able to read it.
+        BadCheckpoint: It is corrupt.
+        UnsupportedFormat: A newer release has written it. The message names it as ``where``.
     """
     try:
-        document = json.loads(content)
-        checksum = document.pop("checksum", None)
-        intact = checksum == _checksum(document)
-        if (version := document.get("format")) != FORMAT:
-            raise BadCheckpoint(
-                f"it has format {version!r:.50}, but this version reads {FORMAT!r}", intact=intact
-            )
-        if not intact:
-            raise BadCheckpoint("checksum mismatch")
-        del document["format"]
+        document = FORMAT.decode(content, where)
         # Validate as JSON: pydantic then limits the depth, and rejects strings for numbers.
         return Manifest.model_validate_json(json.dumps(document), strict=True)
     except ValidationError as error:
         detail = error.errors(include_url=False)[0]
-        where = ".".join(map(str, detail["loc"][:4]))  # a forged key may be any text
-        where = f"{where!r:.100}: " if where else ""
-        raise BadCheckpoint(f"{where}{detail['msg']}") from None
-    except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
-        raise BadCheckpoint("it is not a manifest" if content else "it is empty") from None
-
-
-def _checksum(document: dict[str, object]) -> str:
-    return content_hash(json.dumps(document, sort_keys=True).encode())
+        key = ".".join(map(str, detail["loc"][:4]))  # a forged key may be any text
+        key = f"{key!r:.100}: " if key else ""
+        raise BadCheckpoint(f"{key}{detail['msg']}") from None
+    except ValueError as error:
+        raise BadCheckpoint(str(error)) from None
+    except (RecursionError, LookupError, TypeError, AttributeError):
+        raise BadCheckpoint("it is not a manifest") from None

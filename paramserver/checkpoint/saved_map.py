@@ -8,12 +8,11 @@ background, so it may itself lack the last change. The functions block.
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Awaitable, Callable
 from urllib.parse import quote
 
-from paramserver.base import POLL_INTERVAL
+from paramserver.base import POLL_INTERVAL, StoredFormat
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.cluster import ClusterMap, MapView, last_change, read_map
 from paramserver.errors import InvalidDocument, ParamserverError
@@ -21,7 +20,7 @@ from paramserver.errors import InvalidDocument, ParamserverError
 log = logging.getLogger(__name__)
 
 FILE = "map.json"
-FORMAT = 1
+FORMAT = StoredFormat("paramserver-map", version=2, oldest=2)
 MAX_BYTES = 1 << 20
 
 
@@ -31,17 +30,16 @@ def coordinator_directory(state: Directory, cluster: str, address: str) -> Direc
 
 
 def read_saved_map(directory: Directory) -> ClusterMap | None:
-    """Return the copy in ``directory``, or None if there is none that this release can read.
+    """Return the copy in ``directory``, or None if it is missing or damaged.
 
     Raises:
         StorageFailed: The directory cannot be read.
+        UnsupportedFormat: A newer release has written the copy.
     """
     if (content := directory.read(FILE, MAX_BYTES)) is None:
         return None
     try:
-        document = json.loads(content)
-        if document["format"] == FORMAT:
-            return read_map(document["map"])
+        return read_map(FORMAT.decode(content, f"{directory.location}/{FILE}")["map"])
     except (ValueError, KeyError, TypeError, RecursionError, InvalidDocument) as error:
         log.debug("%s/%s is damaged: %s", directory.location, FILE, error)
     return None
@@ -49,7 +47,7 @@ def read_saved_map(directory: Directory) -> ClusterMap | None:
 
 def write_saved_map(directory: Directory, cluster_map: ClusterMap) -> None:
     """Replace the copy in ``directory``. Raises `StorageFailed` if that fails."""
-    directory.write(FILE, json.dumps({"format": FORMAT, "map": cluster_map.dump()}).encode())
+    directory.write(FILE, FORMAT.encode({"map": cluster_map.dump()}))
 
 
 async def keep_map_saved(

@@ -141,7 +141,7 @@ class Result:
         assert saved is not None
         self.version, self.checkpoint = version.number, str(checkpoint.directory)
         self.steps, self.examples = saved.progress.steps, saved.progress.examples
-        self.loss, self.metrics = saved.progress.last_epoch.mean_loss, dict(version.score)
+        self.loss, self.metrics = saved.progress.last_epoch.restore().mean_loss, dict(version.score)
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
 
     def raise_if_stopped(self) -> None:

@@ -97,12 +97,32 @@ def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> No
 
 def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) -> None:
     """Raise `BadCheckpoint` unless ``dataset``, the data of ``recipe``, is that of the checkpoint."""
-    if (before := checkpoint.spec.data_fingerprint) != (fingerprint := dataset.fingerprint()):
+    before, fingerprint = checkpoint.spec.data_fingerprint, dataset.fingerprint()
+    if before == fingerprint:
+        return
+    stored = Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
+    if _comparable(stored) != _comparable(dataset.manifest):
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory}: {recipe.data.path or dataset.name} has changed, or "
             f"this version prepares it differently (fingerprint {fingerprint:.12}, was "
             f"{before:.12}): resume with the same data, or start a new run"
         )
+
+
+def _comparable(manifest: Manifest) -> bytes:
+    """Return a dataset's manifest as this release would write it, without the notes for the user.
+
+    A fingerprint is the hash of a manifest's text. The same rows therefore get another fingerprint from
+    a release that has added a key or reworded a note, which must not keep a run from resuming.
+    """
+    from nodes.builtin.data.pipeline.fitted import FittedPipeline  # slow to import
+
+    schema = manifest.data_schema
+    if schema.tabular is not None:
+        pipeline = FittedPipeline.from_json(schema.tabular.pipeline)
+        text = pipeline.model_copy(update={"notes": ()}).to_json()
+        schema = replace(schema, tabular=replace(schema.tabular, pipeline=text))
+    return manifest.model_copy(update={"data_schema": schema}).to_bytes()
 
 
 def _schema(checkpoint: Checkpoint) -> Schema:

@@ -71,7 +71,7 @@ from nodes.builtin.models.config import TASK_LOSSES, ModelConfig
 from nodes.builtin.models.layers.interface import Weight
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError
-from paramserver.base import Floats
+from paramserver.base import Floats, StoredFormat
 from paramserver.checkpoint import (
     ROWS_PREFIX,
     MappedRows,
@@ -79,10 +79,10 @@ from paramserver.checkpoint import (
     write_safetensors,
 )
 from paramserver.config import PositiveInt, Section, field_error
-from paramserver.errors import BadCheckpoint
+from paramserver.errors import BadCheckpoint, UnsupportedFormat
 
-FORMAT = "paramserver-model/14"
-FORMAT_PREFIX = "paramserver-model/"
+FORMAT = StoredFormat("paramserver-model", version=14, oldest=14)
+FORMAT_PREFIX = f"{FORMAT.name}/"
 MEAN, FACTOR = "input.mean", "input.factor"
 
 DATA_KEY = "data"
@@ -186,7 +186,7 @@ def write_model(
         _ModelInfo(**values, extras=extras, network=model.resolved())
     ).decode()
     metadata = {
-        "format": FORMAT,
+        "format": FORMAT.tag,
         "model": info,
         "recipe": recipe,
         "checksum": _checksum(tensors, info, recipe),
@@ -220,7 +220,7 @@ def read_model(path: Path) -> SavedModel:
         The model, its weights and its preprocessing.
 
     Raises:
-        ModelError: The file is missing, corrupt, or not a model in the current format.
+        ModelError: The file is missing, corrupt, or in a format that this release cannot read.
     """
     return parse_model(open_model(path))
 
@@ -252,12 +252,13 @@ def parse_model(file: TensorFile) -> SavedModel:
     path, metadata = file.path, file.metadata
     file_format = metadata.get("format", "")
     if not file_format.startswith(FORMAT_PREFIX):
-        raise ModelError(f"{path}: not a paramserver model: its metadata has no format {FORMAT!r}")
-    if file_format != FORMAT:
         raise ModelError(
-            f"{path}: unsupported model format {file_format!r}, expected {FORMAT!r}: retrain the "
-            "model, or load it with the version of paramserver that wrote it"
+            f"{path}: not a paramserver model: its metadata has no format {FORMAT.tag!r}"
         )
+    try:
+        FORMAT.check(file_format, path)
+    except UnsupportedFormat as error:
+        raise ModelError(str(error)) from None
     try:
         info = _MODEL_INFO.validate_json(metadata.get("model", ""))
     except ValidationError as error:

@@ -6,15 +6,17 @@ written before it starts and again when it has ended, so a crash can neither los
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from nodes.builtin.search.records import Settings, Trial
-from paramserver.base import open_file
+from paramserver.base import StoredFormat, open_file
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.operating_system import sync_to_disk
 
+FORMAT = StoredFormat("paramserver-search", version=3, oldest=3)
 JOURNAL_FILE = "search.jsonl"
 _RECORD = TypeAdapter[Settings | Trial](Settings | Trial)
 
@@ -36,7 +38,7 @@ class Journal:
         """Load the trials, and return the settings. A last line that was cut short is ignored.
 
         Raises:
-            UserError: The file is unreadable or corrupt.
+            UserError: The file is unreadable or corrupt, or a newer release has written it.
         """
         try:
             with open_file(self.path) as file:
@@ -46,15 +48,15 @@ class Journal:
         settings = None
         for number, line in enumerate(lines, 1):
             try:
-                record = _RECORD.validate_json(line)
-            except ValidationError:
+                record = _RECORD.validate_json(json.dumps(FORMAT.decode(line, self.path)))
+            except ValueError:
                 record = None
             if isinstance(record, Settings):
                 settings = record
             elif record is not None and settings is not None and self._fits(record, settings):
                 self.trials[record.number] = record
             else:
-                raise UserError(f"{self.path}, line {number}: corrupt, or from another version")
+                raise UserError(f"{self.path}, line {number}: corrupt")
             self._size += len(line) + 1
         if settings is None:
             raise UserError(f"{self.path}: the search never started: delete this file")
@@ -72,7 +74,7 @@ class Journal:
         Raises:
             NotReady: The disk is full.
         """
-        line = _RECORD.dump_json(record) + b"\n"
+        line = FORMAT.encode(json.loads(_RECORD.dump_json(record))) + b"\n"
         try:
             with self.path.open("ab") as file:
                 file.truncate(self._size)  # drops the rest of a write that failed

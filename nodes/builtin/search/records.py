@@ -29,7 +29,6 @@ class Settings:
         workers: The number of workers that determines the default of ``train.microbatches``.
         data: The fingerprint of the recipe's dataset.
         metric: The validation metric that ranks the trials.
-        version: The version of the journal's format.
     """
 
     recipe: dict[str, Any]
@@ -40,7 +39,6 @@ class Settings:
     workers: Annotated[int, Field(gt=0)]
     data: str
     metric: str = "loss"
-    version: Literal[2] = 2
 
 
 @dataclass(frozen=True, slots=True)

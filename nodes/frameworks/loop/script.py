@@ -127,6 +127,29 @@ class Counters:
     marks: dict[Position, Any] = field(default_factory=dict)
     admitted: list[str] = field(default_factory=list)
 
+    def save(self) -> dict[str, Any]:
+        """Return the counters under the keys that checkpoints store, which never change."""
+        return {
+            "steps": self.steps,
+            "epochs": self.epochs,
+            "epoch_sums": self.epoch_sums,
+            "phases": self.phases,
+            "marks": self.marks,
+            "admitted": self.admitted,
+        }
+
+    @staticmethod
+    def load(saved: dict[str, Any]) -> Counters:
+        """Return the counters that `save` has stored."""
+        return Counters(
+            steps=saved["steps"],
+            epochs=saved["epochs"],
+            epoch_sums=saved["epoch_sums"],
+            phases=saved["phases"],
+            marks=saved["marks"],
+            admitted=saved["admitted"],
+        )
+
 
 class Script:
     """The state of this process's script, which all its calls of ``prepare`` share.
@@ -219,7 +242,7 @@ class Script:
             if (path := self._group.join(description)) is not None:
                 self._snapshot = Snapshot(path, self.framework)
                 self._target, self.workers.group = self._snapshot.loop["position"], LocalGroup()
-                self.progress = Counters(**self._snapshot.loop["progress"])
+                self.progress = Counters.load(self._snapshot.loop["progress"])
         position = self._phase_position = self._next_position()
         phases = self.progress.phases
         if not self.is_catching_up:
@@ -467,7 +490,7 @@ class Script:
         source = self.loops[-1].source if self._position and self._position[-1] != END else None
         tree = {
             "position": self._position,
-            "progress": vars(self.progress),
+            "progress": self.progress.save(),
             "in_loop": len(self.loops) > 1,
             "suspects": suspects.fingerprints(self.state),
             "source": source.state() if source is not None else None,

@@ -38,11 +38,11 @@ from nodes.frameworks.state.trees import (
     user_packages,
 )
 from nodes.frameworks.state.variables import MAX_ELEMENTS, Attributes, Variables, fingerprint
+from paramserver.base import StoredFormat
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
-_METADATA = {"paramserver.script_state": "2"}
-"""The format's version."""
+FORMAT = StoredFormat("paramserver-script-state", version=3, oldest=3)
 _RUN_STATE = "run.state"
 _SAFETENSORS_TYPES = {
     **{
@@ -65,13 +65,16 @@ class Snapshot:
         loop: The tree that the loop passed to `ScriptState.save`.
 
     Raises:
-        BadCheckpoint: The file is corrupt, or is not a state file of this version.
+        BadCheckpoint: The file is corrupt, or is not a state file.
+        UnsupportedFormat: A newer release has written it.
     """
 
     def __init__(self, path: Path, framework: Framework) -> None:
         self._framework, self.file = framework, TensorFile(path)
-        if self.file.metadata != _METADATA:
-            raise BadCheckpoint(f"{path} is not a script's state of this version of paramserver")
+        tag = self.file.metadata.get("format", "")
+        if not tag.startswith(FORMAT.name):
+            raise BadCheckpoint(f"{path} is not a script's state")
+        FORMAT.check(tag, path)
         self.tree = msgpack.unpackb(self.file.read_bytes("tree").data)
 
     @property
@@ -224,7 +227,9 @@ class ScriptState:
         tensors["tree"] = np.frombuffer(msgpack.packb(tree), np.uint8)
         sizes = {name: framework.layout(tensor).size for name, tensor in tensors.items()}
         infos = {name: (TensorInfo("U8", (size,)), size) for name, size in sizes.items()}
-        stream_safetensors(path, infos, _METADATA, lambda name: framework.to_bytes(tensors[name]))
+        stream_safetensors(
+            path, infos, {"format": FORMAT.tag}, lambda name: framework.to_bytes(tensors[name])
+        )
 
     def load(self, snapshot: Snapshot, *, final: bool) -> None:
         """Load a snapshot, in place where possible.

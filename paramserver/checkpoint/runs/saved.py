@@ -255,7 +255,8 @@ def load_latest(location: Path) -> Checkpoint:
             checkpoint, no other checkpoint is used in its place.
 
     Raises:
-        BadCheckpoint: There is no checkpoint, all are damaged, or the newest has another format.
+        BadCheckpoint: There is no checkpoint, or all are damaged.
+        UnsupportedFormat: A newer release has written the checkpoint.
         StorageFailed: The directory cannot be read at the moment.
     """
     run = run_location(location)
@@ -306,8 +307,6 @@ def _first_valid(
             for name in sorted(manifest.opaque.keys() - {BEST_FILE}):
                 deque(checkpoints.stream(manifest.folder, name, manifest.opaque[name]), maxlen=0)
         except BadCheckpoint as error:
-            if error.detail.get("intact"):  # giving it up would let the collector delete it
-                raise
             damage[position] = error
             continue
         checkpoint = Checkpoint.of(checkpoints, manifest, positions[at + 1 :])

@@ -13,7 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO
 
-from paramserver.base import content_hash, open_file
+from paramserver.base import StoredFormat, content_hash, open_file
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import ParamserverError, StorageFailed
@@ -22,6 +22,7 @@ from paramserver_kernels.operating_system import sync_to_disk
 Content = bytes | bytearray | memoryview
 OnProgress = Callable[[int], None]
 
+STORAGE_FORMAT = StoredFormat("paramserver-storage", version=1, oldest=1)
 MARKER, MAX_MARKER_BYTES = "paramserver.storage", 256
 """The file in the root of an initialized storage that holds its ID, and a bound on its size."""
 PART_BYTES, MAX_PARTS, TRANSFERS = 16 << 20, 9000, 4
@@ -178,9 +179,9 @@ class View(Directory):
             )
 
 
-def marker(identity: str) -> bytes:
+def marker(identity: str, tag: str = STORAGE_FORMAT.tag) -> bytes:
     """Return the content of a storage's marker: the format's version, the ID and a checksum."""
-    line = f"paramserver-storage-1 {identity}".encode()
+    line = f"{tag} {identity}".encode()
     return line + f" {content_hash(line)}\n".encode()
 
 

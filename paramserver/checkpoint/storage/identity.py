@@ -17,6 +17,7 @@ from pathlib import Path
 from paramserver.checkpoint.storage.directory import (
     MARKER,
     MAX_MARKER_BYTES,
+    STORAGE_FORMAT,
     Directory,
     View,
     marker,
@@ -24,7 +25,12 @@ from paramserver.checkpoint.storage.directory import (
 )
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.config import ClusterConfig, expand_path
-from paramserver.errors import ConfigurationError, NotReady, StorageFailed, UserError
+from paramserver.errors import (
+    ConfigurationError,
+    NotReady,
+    StorageFailed,
+    UserError,
+)
 
 
 def init_storage(location: str | Path) -> tuple[Directory, bool]:
@@ -60,6 +66,7 @@ def open_storage(cluster: ClusterConfig) -> Directory | None:
     Raises:
         ConfigurationError: The location is invalid.
         StorageFailed: It is unreachable, not mounted or not initialized.
+        UnsupportedFormat: A newer release has initialized it.
         NotReady: It is in an object store, and obstore is not installed.
     """
     if cluster.storage is None:
@@ -91,8 +98,14 @@ def find_storage(location: Path) -> Directory | None:
 def _identify(base: Directory) -> Directory | None:
     """Return ``base`` as the root of a storage, or None if its marker is missing or damaged."""
     content = base.read(MARKER, MAX_MARKER_BYTES) or b""
-    identity = "".join(content.decode(errors="replace").split()[1:2])
-    return View(base, "", identity) if identity and content == marker(identity) else None
+    words = content.decode(errors="replace").split()
+    if len(words) < 2:
+        return None
+    tag, identity = words[:2]
+    if content != marker(identity, tag):
+        return None
+    STORAGE_FORMAT.check(tag, f"{base.location}/{MARKER}")
+    return View(base, "", identity)
 
 
 def _parse(location: str) -> Path:

@@ -14,7 +14,7 @@ from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.storage.directory import Directory
 from paramserver.cluster.messages import StoredTable
 from paramserver.config import FOLDER_PATTERN
-from paramserver.errors import BadCheckpoint, NotReady, UserError
+from paramserver.errors import BadCheckpoint, NotReady, UnsupportedFormat, UserError
 
 ROOT = "tables"
 
@@ -26,8 +26,6 @@ def table_log(storage: Directory, folder: str) -> CheckpointLog:
 
 def with_advice(error: BadCheckpoint, log: CheckpointLog) -> BadCheckpoint:
     """Return the error of a table that cannot be restored, with what its operator can do about it."""
-    if error.detail.get("intact"):
-        return error
     return BadCheckpoint(
         f"{error}: put back a copy of the file, or go back to the table's previous checkpoint with "
         f"`paramserver storage rollback {log.location}`"
@@ -59,6 +57,9 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
             continue
         try:
             manifest = log.read(newest)
+        except UnsupportedFormat as error:
+            errors.append(str(error))
+            continue
         except BadCheckpoint as error:
             if log.listing().newest != newest:
                 raise NotReady(f"a checkpoint in {log.location} was just replaced: retry") from None
@@ -88,8 +89,6 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
             for name, digest in manifest.files.items():
                 deque(log.stream(manifest.folder, name, digest), maxlen=0)
         except BadCheckpoint as error:
-            if error.detail.get("intact"):  # giving it up would let the collector delete it
-                raise
             damage[position] = str(error)
             continue
         if position in listing.damaged:  # its files were put back, but a restore skips it

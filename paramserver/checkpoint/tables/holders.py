@@ -14,16 +14,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
 
 import xxhash
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
-from paramserver.base import HOLDER_RENEWAL_FRACTION, POLL_INTERVAL, PeerId
+from paramserver.base import HOLDER_RENEWAL_FRACTION, POLL_INTERVAL, PeerId, StoredFormat
 from paramserver.checkpoint.calls import StorageCalls
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.storage.directory import Directory
@@ -32,6 +31,7 @@ from paramserver.errors import ParamserverError
 
 log = logging.getLogger(__name__)
 
+FORMAT = StoredFormat("paramserver-shard-record", version=1, oldest=1)
 ROOT = "shards"
 MAX_RECORD_BYTES = 1 << 20
 _RECORD = TypeAdapter(Holder)
@@ -41,8 +41,10 @@ def list_holders(storage: Directory) -> list[Holder]:
     """Return the records of all shards. A damaged record is skipped; a live shard will renew it."""
     holders = []
     for key in _keys(storage):
-        with contextlib.suppress(ValidationError):
-            holders.append(_RECORD.validate_json(storage.read(key, MAX_RECORD_BYTES) or b""))
+        content = storage.read(key, MAX_RECORD_BYTES) or b""
+        with contextlib.suppress(ValueError, KeyError):
+            document = FORMAT.decode(content, f"{storage.location}/{key}")
+            holders.append(_RECORD.validate_python(document["shard"]))
     return holders
 
 
@@ -120,7 +122,7 @@ class HolderRecord:
         if last is not None and last.folders == folders and now < self._renew_at:
             return
         record = Holder(*me.id, me.address, folders, last.renewals + 1 if last else 0)
-        await self.calls.run(storage.write, _key(self.me), json.dumps(record).encode())
+        await self.calls.run(storage.write, _key(self.me), FORMAT.encode({"shard": record}))
         self._written = record
         self._renew_at = now + HOLDER_RENEWAL_FRACTION * self.recovery_timeout
 

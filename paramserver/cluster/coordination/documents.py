@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from paramserver.base import STORE_RETRY_DELAY, STORE_RETRY_SESSIONS
 from paramserver.cluster.coordination.layout import ParentNodes
-from paramserver.cluster.coordination.node_data import NodeReader, encode
+from paramserver.cluster.coordination.node_data import NodeReader, check_version, encode
 from paramserver.cluster.coordination.store.interface import (
     ANY,
     Create,
@@ -205,6 +205,7 @@ class Documents:
         """Return the document that a znode holds."""
         try:
             content = self._reader.decode(data)
+            check_version(content)
             value, request = content["value"], str(content["request"])
         except InvalidDocument as error:
             value, request = InvalidDocument(str(error)), ""

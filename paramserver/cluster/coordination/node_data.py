@@ -33,6 +33,15 @@ def encode(content: Mapping[str, object]) -> bytes:
     return json.dumps({"version": VERSION, **content}).encode()
 
 
+def check_version(content: Mapping[str, object]) -> None:
+    """Raise `InvalidDocument` if a newer release has written ``content``, even if it would parse."""
+    version = content.get("version")
+    if isinstance(version, int) and version > VERSION:
+        raise InvalidDocument(
+            f"a newer release wrote it in format {version!s:.20}, and this one reads up to {VERSION}"
+        )
+
+
 class NodeReader:
     """Decodes znode data and tracks invalid znodes for the log and the status page."""
 

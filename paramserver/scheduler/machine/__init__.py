@@ -14,5 +14,6 @@ divided is in `paramserver.scheduler.dispatch`.
     scripts         the reports and evictions of workers that execute a script
     succession      chooses a script's main worker, and its successor
     progress        the part of the state that a checkpoint stores
+    saved           the stored form of each part of that progress
     report          builds the run's status document and the driver's directive
 """

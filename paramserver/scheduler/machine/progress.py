@@ -12,43 +12,32 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from pydantic import AfterValidator, ConfigDict, Field, model_validator, with_config
+from pydantic import ConfigDict, Field, model_validator, with_config
 
 from paramserver.base import Consistency, Count
 from paramserver.config import MAX_EXAMPLES, RateValue, RunSpec
 from paramserver.errors import BadCheckpoint, InvalidDocument
-from paramserver.scheduler.dispatch.ranges import EpochQueue
-from paramserver.scheduler.state.early_stopping import ValidationHistory
-from paramserver.scheduler.state.follow import FollowState
-from paramserver.scheduler.state.records import MetricSums
+from paramserver.scheduler.machine.saved import (
+    SavedFollow,
+    SavedQueue,
+    SavedSums,
+    SavedTotals,
+    SavedValidations,
+)
 from paramserver.scheduler.state.serialization import dumps, loads
-from paramserver.scheduler.state.statistics import Totals
-
-FORMAT = 8
-"""Format version of `SavedProgress`. Increase it when a field changes its name or meaning."""
 
 Examples = Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
 
 
-def _check_format(version: int) -> int:
-    if version != FORMAT:  # not a ValueError: other fields may differ too, without being corrupt
-        raise BadCheckpoint(
-            f"the run's state has format {version}, but this version reads {FORMAT}: resume with "
-            "the version of paramserver that wrote it"
-        )
-    return version
-
-
 @with_config(ConfigDict(extra="forbid", allow_inf_nan=False))
 @dataclass(kw_only=True)
-class SavedProgress(Totals):
+class SavedProgress(SavedTotals):
     """Everything that a later attempt of a run needs in order to resume it.
 
     The fields are checked against each other. A checksum detects corruption but not tampering, and
     an inconsistent state would leave the run waiting for examples that are never assigned.
 
     Attributes:
-        format: Must equal `FORMAT`.
         consistency: Consistency model of the run.
         examples_per_epoch: Size of the training set.
         total_epochs: Number of epochs that the run was configured for.
@@ -68,7 +57,6 @@ class SavedProgress(Totals):
         follow: The state of a follow run after its first fit.
     """
 
-    format: Annotated[int, AfterValidator(_check_format)]
     consistency: Consistency
     examples_per_epoch: Examples
     total_epochs: Count
@@ -79,20 +67,20 @@ class SavedProgress(Totals):
     step: Count
     epoch: Count
     position: Count
-    epoch_sums: MetricSums
-    queue: EpochQueue
-    early_stopping: ValidationHistory
+    epoch_sums: SavedSums
+    queue: SavedQueue
+    early_stopping: SavedValidations
     solver_ended: bool
     seconds: Annotated[float, Field(ge=0)]
     kinds: list[str]
-    follow: FollowState | None
+    follow: SavedFollow | None
 
     @model_validator(mode="after")
     def _check(self) -> SavedProgress:
         if self.position >= self.examples_per_epoch:
             raise ValueError(f"position {self.position} is past the end of the epoch")
         if self.consistency != "bsp":
-            self.queue.check(self.examples_per_epoch, self.epochs_done)
+            self.queue.restore().check(self.examples_per_epoch, self.epochs_done)
         return self
 
     @property
@@ -110,7 +98,7 @@ class SavedProgress(Totals):
         """Validate untrusted output of `to_dict` for resuming the run `spec`.
 
         Raises:
-            BadCheckpoint: The state is corrupt, has another format, or belongs to a different run.
+            BadCheckpoint: The state is corrupt, or belongs to a different run.
         """
         try:
             saved = loads(cls, json.dumps(state), spec)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
@@ -26,14 +26,21 @@ from paramserver.scheduler.dispatch.replicas import Replicas
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue
-from paramserver.scheduler.machine.progress import FORMAT, SavedProgress
+from paramserver.scheduler.machine.progress import SavedProgress
+from paramserver.scheduler.machine.saved import (
+    SavedFollow,
+    SavedQueue,
+    SavedSums,
+    SavedTotals,
+    SavedValidations,
+)
 from paramserver.scheduler.messages import DataFile, SnapshotAt
 from paramserver.scheduler.state.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
-from paramserver.scheduler.state.statistics import Statistics, Totals
+from paramserver.scheduler.state.statistics import Statistics
 from paramserver.scheduler.state.workers import GRACEFUL_EXIT, Workers
 
 _CONFIG = ConfigDict(
@@ -516,13 +523,12 @@ class Run:
         stopping = self.early_stopping
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
-        totals = _totals(self.statistics)
+        totals = SavedTotals.of(self.statistics)
         if self.spec.diloco is not None:  # as if all workers were lost now
             held = [one for worker in self.workers.active.values() for one in worker.training]
-            totals["repeated_examples"] += sum(len(one.remaining) for one in held)
+            totals.repeated_examples += sum(len(one.remaining) for one in held)
         return SavedProgress(
-            **totals,
-            format=FORMAT,
+            **vars(totals),
             consistency=self.spec.table.consistency,
             examples_per_epoch=self.spec.examples,
             total_epochs=self.spec.epochs,
@@ -533,13 +539,13 @@ class Run:
             step=self.step.number,
             epoch=self.step.epoch,
             position=self.step.position,
-            epoch_sums=self.step.epoch_sums,
-            queue=self.ranges.checkpoint_queue(self.workers.active.values()),
-            early_stopping=history,
+            epoch_sums=SavedSums.of(self.step.epoch_sums),
+            queue=SavedQueue.of(self.ranges.checkpoint_queue(self.workers.active.values())),
+            early_stopping=SavedValidations.of(history),
             solver_ended=self.solver_ended,
             seconds=self.seconds(now),
             kinds=sorted(self.kinds),
-            follow=self.follow,
+            follow=SavedFollow.of(self.follow) if self.follow is not None else None,
         ).to_dict()
 
     def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
@@ -553,17 +559,17 @@ class Run:
             now: Current time in seconds.
 
         Raises:
-            BadCheckpoint: The state is corrupt, has another format, or belongs to a different run.
+            BadCheckpoint: The state is corrupt, or belongs to a different run.
         """
         saved = SavedProgress.from_dict(state, self.spec)
         statistics, step, stopping = self.statistics, self.step, self.early_stopping
-        vars(statistics).update(_totals(saved))
+        vars(statistics).update(vars(saved.restore_totals()))
         step.number = step.committed = step.first = saved.step
         step.epoch, step.position = saved.epoch, saved.position
-        step.epoch_sums, self.ranges.queue = saved.epoch_sums, saved.queue
+        step.epoch_sums, self.ranges.queue = saved.epoch_sums.restore(), saved.queue.restore()
         self.batch_size = saved.batch_size
         self.kinds.update(saved.kinds)
-        stopping.history = stopping.previous = saved.early_stopping
+        stopping.history = stopping.previous = saved.early_stopping.restore()
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason, self.solver_ended = stopping.check_patience(), saved.solver_ended
         counts_pushes = not self.in_bsp and self.spec.diloco is None
@@ -584,7 +590,7 @@ class Run:
         stopping.check_time_limit(statistics.seconds(now))
         unvalidated = saved.epochs_done > stopping.validated_epochs
         is_due = (unvalidated and self._should_validate) or self._should_validate_start
-        self.follow = saved.follow
+        self.follow = saved.follow.restore() if saved.follow is not None else None
         if self.follow is not None:
             self._wait_for_file(now)
         elif is_due and not self.spec.uses_solver:
@@ -660,8 +666,3 @@ class Run:
                 self.statistics.repeated_examples += min(self.stride, len(assignment.remaining))
             self.ranges.requeue(assignment)
         self.reschedule()
-
-
-def _totals(source: Totals) -> dict[str, Any]:
-    """Return the fields that `Statistics` and `SavedProgress` have in common."""
-    return {field.name: getattr(source, field.name) for field in fields(Totals)}

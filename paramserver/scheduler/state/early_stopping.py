@@ -18,7 +18,7 @@ DIVERGENCE_FACTOR = 10.0
 """A training loss has exploded if it exceeds the untrained model's loss by this factor."""
 
 
-class _BoundedValidation(TypedDict):
+class BoundedValidation(TypedDict):
     """A `Validation` with the limits that are enforced when it is read from disk or a peer."""
 
     epoch: Count
@@ -30,8 +30,8 @@ class _BoundedValidation(TypedDict):
 class ValidationHistory:
     """The best and the latest validation, and the number of validations since the best."""
 
-    best: _BoundedValidation | None = None
-    last: _BoundedValidation | None = None
+    best: BoundedValidation | None = None
+    last: BoundedValidation | None = None
     since_best: Count = 0
 
 

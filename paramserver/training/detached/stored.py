@@ -33,6 +33,7 @@ or unreadable has no owner, so a shard begins the next tenure, which is always s
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import re
 import time
@@ -41,17 +42,26 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
-from paramserver.base import content_hash
+from paramserver.base import StoredFormat, content_hash
 from paramserver.checkpoint import CheckpointLog, Directory, RunLog
 from paramserver.checkpoint.messages import RunName
 from paramserver.config import FrozenModel
-from paramserver.errors import BlobUnavailable, InvalidDocument, LockLost, StorageFailed, UserError
+from paramserver.errors import (
+    BlobUnavailable,
+    InvalidDocument,
+    LockLost,
+    StorageFailed,
+    UnsupportedFormat,
+    UserError,
+)
 from paramserver.training.detached.messages import MAX_LISTED_RUNS, Part, Tenure
 
 log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=BaseModel)
 
+FORMAT = StoredFormat("paramserver-detached", version=5, oldest=5)
+"""Covers all files of a run except its checkpoints, because the state is always read first."""
 ROOT = "detached"
 FOLDERS = ("open", "stop", "inputs", "outputs", "checkpoints", "states", "tenures")
 """The folders of a run, in the order of deletion.
@@ -100,7 +110,6 @@ class RunState(FrozenModel):
     """What the storage knows about a run.
 
     Attributes:
-        format: The version of the layout.
         run: The run's name.
         tenure: The tenure of the driver that wrote this state.
         first_tenure: The tenure in which the run was submitted.
@@ -122,7 +131,6 @@ class RunState(FrozenModel):
         failures: The number of drivers that have crashed or given up since the newest checkpoint.
     """
 
-    format: Literal["paramserver-detached/4"] = "paramserver-detached/4"
     run: RunName
     tenure: Tenure
     first_tenure: Tenure = 0
@@ -161,10 +169,6 @@ def parse(model: type[M], content: bytes | bytearray | str, what: str) -> M:
         raise InvalidDocument(f"{what} is invalid: {where:.100}: {first['msg']:.200}") from None
 
 
-def _checksummed(document: bytes) -> bytes:
-    return document + f"\n{content_hash(document)}".encode()
-
-
 def part_of(content: bytes, tenure: int) -> Part:
     """Return the `Part` that identifies ``content`` when the driver of ``tenure`` stores it."""
     return Part(tenure, content_hash(content), len(content))
@@ -200,7 +204,8 @@ def recent_states(storage: Directory) -> list[RunState]:
     for name, tenure in tenures.items():
         try:
             states += filter(None, [StoredRun(storage, name).state(tenure)])
-        except InvalidDocument as error:  # listed last among the ended runs, so that it is seen
+        except (InvalidDocument, UnsupportedFormat) as error:
+            # It is listed last among the ended runs, so that it is seen.
             lost = RunState(
                 run=name, tenure=tenure, submitted=time.time(), submission=part_of(b"?", 0)
             )
@@ -257,15 +262,16 @@ class StoredRun:
 
         Raises:
             InvalidDocument: Neither the state's file nor its copy is intact.
+            UnsupportedFormat: A newer release has written the state.
         """
         tenure = tenure if tenure is not None else self._last_in("states")
         key, damage = self._key("states", tenure), None
         for one in (key, key + COPY):
             if (content := self._storage.read(one, MAX_STATE_BYTES)) is None:
                 continue
-            document, path = content.rpartition(b"\n")[0], f"{self._storage.location}/{one}"
-            if content == _checksummed(document):
-                state = parse(RunState, document, path)
+            path = f"{self._storage.location}/{one}"
+            with contextlib.suppress(ValueError):
+                state = parse(RunState, json.dumps(FORMAT.decode(content, path)), path)
                 if (state.run, state.tenure) == (self.name, tenure):  # unless it was moved by hand
                     if damage:
                         log.warning("%s: using its copy", damage)
@@ -282,7 +288,7 @@ class StoredRun:
             LockLost: A later tenure has begun, so the write may have no effect.
         """
         self._write_twice(
-            self._key("states", state.tenure), _checksummed(state.model_dump_json().encode())
+            self._key("states", state.tenure), FORMAT.encode(state.model_dump(mode="json"))
         )
         self.check_tenure(state.tenure)
 

@@ -22,9 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from pydantic import ValidationError
-
-from paramserver.base import Backoff
+from paramserver.base import Backoff, StoredFormat
 from paramserver.checkpoint import (
     MODEL_FILE,
     Checkpoint,
@@ -43,6 +41,7 @@ from paramserver.errors import DirectoryInUse, TryAgain, UserError
 from paramserver.training.driver.directory import RunDirectory, is_locked
 from paramserver.training.result import RESULT_FILE, Result
 
+FORMAT = StoredFormat("paramserver-rollback", version=1, oldest=1)
 REQUEST_FILE, ANSWER_FILE = "rollback-request.json", "rollback-answer.json"
 
 Rewind = Callable[[int, Sequence[str]], None]
@@ -110,7 +109,7 @@ def request_rollback(directory: Directory, to: int, exclude: Sequence[str]) -> s
         TryAgain: A different request is pending.
     """
     request = _Request(id=secrets.token_hex(8), to=to, exclude=tuple(exclude))
-    content = request.model_dump_json().encode()
+    content = FORMAT.encode(request.model_dump())
     if len(content) > MAX_DOCUMENT_BYTES:
         raise UserError(f"{len(exclude):,} files are too many to exclude in one rollback")
     if directory.create(REQUEST_FILE, content):
@@ -168,7 +167,7 @@ def apply_rollback(
         assert new.version is not None
         on_commit(new)
         answer = _Answer(id=request.id, version=new.version.number)
-    directory.write(ANSWER_FILE, answer.model_dump_json().encode())
+    directory.write(ANSWER_FILE, FORMAT.encode(answer.model_dump()))
     directory.delete([REQUEST_FILE])
     return answer.refusal or None
 
@@ -197,9 +196,9 @@ def _open_version(run: Path, number: int) -> Checkpoint:
 
 def _read(directory: Directory, name: str, model: type[M]) -> M | None:
     """Return the document in a file, or None if the file is missing or incomplete."""
-    with contextlib.suppress(ValidationError):
+    with contextlib.suppress(ValueError):
         if content := directory.read(name, MAX_DOCUMENT_BYTES):
-            return model.model_validate_json(content)
+            return model.model_validate(FORMAT.decode(content, f"{directory.location}/{name}"))
     return None
 
 

@@ -15,7 +15,6 @@ cannot commit a version, because the log of the checkpoints fences it.
 
 from __future__ import annotations
 
-import json
 import re
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
@@ -24,11 +23,11 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from nodes.builtin.data.following.folder import FileStamp
-from paramserver.base import content_hash
+from paramserver.base import StoredFormat
 from paramserver.checkpoint import open_directory
 from paramserver.errors import BadCheckpoint
 
-FORMAT = "paramserver-file-log/1"
+FORMAT = StoredFormat("paramserver-file-log", version=2, oldest=2)
 FILE_LOG_DIR, SAMPLE_FILE = "file-log", "sample"
 MAX_RECORD_BYTES = 16 << 20
 MAX_READS = 16
@@ -69,7 +68,7 @@ class FileLog:
     """The file log of the run with the directory or URL ``run``. Call `start` or `load` first.
 
     The methods raise `StorageFailed` if the output is unreachable, and `BadCheckpoint` if a record is
-    damaged or missing.
+    damaged or missing. They raise `UnsupportedFormat` if a newer release has written a record.
 
     Attributes:
         directory: The log's folder.
@@ -143,12 +142,10 @@ class FileLog:
         if (content := self.directory.read(_key(position), MAX_RECORD_BYTES)) is None:
             return None
         try:
-            record = _RECORDS.validate_python(json.loads(content)["record"])
-        except (ValueError, LookupError, TypeError):
-            record = None
-        if record is None or _encode(record) != content:
-            raise self._damaged(position, f"it is not an intact record in the format {FORMAT}")
-        return record
+            document = FORMAT.decode(content, f"{self.directory.location}/{_key(position)}")
+            return _RECORDS.validate_python(document["record"])
+        except (ValueError, KeyError):
+            raise self._damaged(position, "it is not an intact record") from None
 
     def _damaged(self, position: int, reason: str) -> BadCheckpoint:
         return BadCheckpoint(
@@ -162,6 +159,4 @@ def _key(position: int) -> str:
 
 
 def _encode(record: Record) -> bytes:
-    fields = asdict(record)
-    checksum = content_hash(json.dumps(fields).encode())
-    return json.dumps({"format": FORMAT, "record": fields, "checksum": checksum}).encode() + b"\n"
+    return FORMAT.encode({"record": asdict(record)})

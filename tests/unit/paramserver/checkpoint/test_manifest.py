@@ -10,7 +10,7 @@ import pytest
 from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.manifest import Manifest, decode_manifest, encode_manifest
 from paramserver.checkpoint.runs.run_log import RunLog
-from paramserver.errors import BadCheckpoint
+from paramserver.errors import BadCheckpoint, UnsupportedFormat
 from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.machine.run import Run
 from tests.harness.checkpoints import SIZE, SPEC, forged, prepare
@@ -149,10 +149,6 @@ def test_malformed_manifest_is_rejected(text: str) -> None:
 
 def test_unsupported_format_is_named(manifest: Manifest) -> None:
     document = json.loads(encode_manifest(manifest)) | {"format": "paramserver-checkpoint/99"}
-    assert "checkpoint/99" in rejection(json.dumps(document).encode())
-
-
-def test_unsupported_run_state_format_is_not_called_corrupt(manifest: Manifest) -> None:
-    document = json.loads(encode_manifest(manifest))
-    document["run"]["progress"] |= {"format": 99, "new": 1}
-    assert rejection(forged(document)).endswith("the version of paramserver that wrote it")
+    with pytest.raises(UnsupportedFormat, match="checkpoint/99"):
+        decode_manifest(forged(document))
+    assert rejection(json.dumps(document).encode()) == "checksum mismatch"

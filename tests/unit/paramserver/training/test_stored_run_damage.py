@@ -60,7 +60,7 @@ def test_an_ended_run_keeps_its_outcome(tmp_path: Path, how: str) -> None:
 def test_a_run_without_an_intact_state_is_listed_with_the_reason(tmp_path: Path) -> None:
     storage, writer = start(tmp_path)
     for key in storage.list("detached/states"):
-        storage.write(key, (storage.read(key, 1 << 16) or b"").replace(b":234,", b":235,"))
+        storage.write(key, (storage.read(key, 1 << 16) or b"").replace(b": 234,", b": 235,"))
     with pytest.raises(InvalidDocument, match="states/run/2"):
         writer.stored.state()
     (listed,) = recent_states(storage)

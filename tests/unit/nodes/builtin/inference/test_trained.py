@@ -264,7 +264,7 @@ CONVNET = {
         (lambda path: flip_bit(path, -40), "checksum mismatch"),
         (lambda path: rewrite(path, {"recipe": "{}"}), "checksum mismatch"),
         (lambda path: save_file({"w": WEIGHT}, path), "not a paramserver model"),
-        (lambda path: rewrite(path, {"format": "paramserver-model/6"}), "unsupported model format"),
+        (lambda path: rewrite(path, {"format": "paramserver-model/6"}), "paramserver-model/6"),
         (lambda path: rewrite(path, {"model": None}), "metadata model: "),
         (lambda path: rewrite(path, {"model": "{}"}), "metadata model.task: "),
         (

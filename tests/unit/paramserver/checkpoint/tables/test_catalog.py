@@ -20,7 +20,7 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.checkpoint.tables.catalog import list_tables, roll_back, table_log
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
-from paramserver.errors import BadCheckpoint, Fenced, UserError
+from paramserver.errors import BadCheckpoint, Fenced, UnsupportedFormat, UserError
 from paramserver.shard.messages import SliceRef
 from paramserver.shard.store import SliceStore
 from tests.harness.checkpoints import DAMAGE, FIRST_SLICE, forged, manifest_path, write_slices
@@ -170,6 +170,6 @@ def test_checkpoint_of_another_version_is_not_rolled_back(storage: LocalDirector
     )
     _, (error,) = list_tables(storage, ())
     assert "rollback" not in error
-    with pytest.raises(BadCheckpoint, match="checkpoint/99"):
+    with pytest.raises(UnsupportedFormat, match="checkpoint/99"):
         roll_back(log)
     assert not log.listing().damaged

@@ -50,7 +50,7 @@ def test_reservation_of_a_worker_that_leaves_goes_to_another() -> None:
 
 def test_checkpoint_counts_a_reservation_as_unfinished() -> None:
     run, _, second = started()
-    queue = SavedProgress.from_dict(run.progress(0.0), run.spec).queue
+    queue = SavedProgress.from_dict(run.progress(0.0), run.spec).queue.restore()
     assert sum(len(span) for _, span in queue.requeued) == second.stop
 
 
