@@ -208,8 +208,8 @@ class TableEntry(FrozenModel):
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
         """Omit default values, to keep the map small.
 
-        A later release may change a default. That is safe, because slices exist only in the memory of
-        running peers.
+        The defaults therefore never change. Older clients rely on this too: they do not see a new key
+        unless a table uses it; see `paramserver.cluster.client_map`.
         """
         return spec.model_dump(mode="json", exclude_defaults=True)
 

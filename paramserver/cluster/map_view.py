@@ -20,8 +20,9 @@ from paramserver.base import (
     cancel_and_wait,
     hedged_request,
 )
+from paramserver.cluster.client_map import parse_client_map
 from paramserver.cluster.history import is_foreign
-from paramserver.cluster.map import ClusterMap, Member, parse_map, removed_members
+from paramserver.cluster.map import ClusterMap, Member, removed_members
 from paramserver.cluster.messages import GetMap
 from paramserver.errors import ClientClosed, NotReady, ParamserverError, RequestFailed, WrongCluster
 from paramserver.rpc import ConnectionPool, RequestMessage
@@ -197,7 +198,7 @@ class RemoteMap:
         """
         reply = await self.request(GetMap(after=self._view.map.version, wait=0.0), timeout)
         if reply.document is not None:
-            await self._accept(parse_map(reply.document))
+            await self._accept(parse_client_map(reply.document))
 
     async def _accept(self, offered: ClusterMap) -> bool:
         """Replace the cached map with a peer's map if that is right, and return whether it was.
@@ -226,7 +227,7 @@ class RemoteMap:
             if (channel.remote.name, channel.remote.incarnation) != member.id:
                 raise NotReady(f"{member.name} has restarted")
             reply = await channel.request(GetMap(known.version, 0.0), timeout=PROBE_TIMEOUT)
-            return parse_map(reply.document) if reply.document is not None else known
+            return parse_client_map(reply.document) if reply.document is not None else known
 
         replicas = dict.fromkeys(member for chain in known.chains for member in chain.members)
         with contextlib.suppress(RequestFailed, NotReady):
@@ -282,7 +283,7 @@ class RemoteMap:
         timeout = MAX_RETRY_DELAY + MAP_REPLY_TIMEOUT
         reply = await self._pool.request(address, request, timeout=timeout)
         known = self._view.map
-        if reply.document is not None and await self._accept(parse_map(reply.document)):
+        if reply.document is not None and await self._accept(parse_client_map(reply.document)):
             gone = [member.address for member in removed_members(known, self._view.map)]
             await asyncio.gather(*map(self._pool.drop, gone))
         elif self._view.map.version == request.after:

@@ -23,7 +23,7 @@ from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Request
 from paramserver.rpc.tcp.dial import connect
 from paramserver.rpc.tcp.server import Server
-from paramserver.rpc.wire.frames import PROTOCOL, Flags, Header
+from paramserver.rpc.wire.frames import PROTOCOL, Flags, Header, compute_checksum
 from paramserver.rpc.wire.handshake import ClientHandshake, Identity
 from paramserver.rpc.wire.messages import Failure, Hello, Pong, Progress, Proof, Welcome
 from paramserver.rpc.wire.registry import encode
@@ -189,6 +189,13 @@ async def test_protocol_violation_is_reported_and_closes_connection(name: str) -
             assert isinstance(message, Failure)
             assert await raw.rest() == b""
         assert (await other.request(Query("x"), timeout=5)) == Reply("x")
+
+
+async def test_transport_message_of_a_newer_release_is_ignored() -> None:
+    unknown = Header(15, 0, 0, 0, 1, 0, compute_checksum(b"\x90")).serialize() + b"\x90"
+    async with serving(reply_with_size) as server, raw_client(server.address) as raw:
+        raw.send(unknown + frame(Query("after"), 1))
+        assert (await raw.read())[1] == Reply("after")
 
 
 @both_loops

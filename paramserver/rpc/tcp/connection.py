@@ -78,7 +78,7 @@ from paramserver.rpc.wire.messages import (
     Reauthenticate,
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
-from paramserver.rpc.wire.registry import RequestMessage, decode
+from paramserver.rpc.wire.registry import RequestMessage, decode, is_known_kind
 from paramserver_kernels.operating_system import HAS_MEMFD
 
 A = TypeVar("A")
@@ -365,7 +365,9 @@ class Connection(FrameStream):
         elif header.flags & _REPLY:
             self._pending.receive(frame, self.remote.name)
         elif header.request == 0:
-            self._handle_transport_message(_decode_transport_message(frame))
+            is_from_newer_release = header.kind < TRANSPORT_KINDS and not is_known_kind(header.kind)
+            if not is_from_newer_release or header.body:
+                self._handle_transport_message(_decode_transport_message(frame))
         elif self._incoming is None:
             raise BadMessage(f"unexpected request on a client connection: {header}")
         else:

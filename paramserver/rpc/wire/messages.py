@@ -85,12 +85,15 @@ class Forward:
 class Failure:
     """An error reply to a request or to a handshake message.
 
-    If it answers no request, it explains why the sender is closing the connection.
+    If it answers no request, it explains why the sender is closing the connection. ``code`` is the
+    name of the error's class. ``bases`` names its base classes, the nearest first, for an older client
+    that lacks that class.
     """
 
     code: str
     text: str
     detail: dict[str, object]
+    bases: tuple[str, ...] = ()
 
 
 @message(6)

@@ -68,6 +68,7 @@ class _MessageKind:
 
     def __init__(self, cls: type, replies: tuple[int, ...]) -> None:
         self.cls = cls
+        self.length = len(cls.__annotations__)
         self.replies = replies
 
     @functools.cached_property
@@ -77,6 +78,22 @@ class _MessageKind:
         whole = Annotated[tuple[fields], Strict(False)]  # type: ignore[valid-type]
         adapter: TypeAdapter[tuple[object, ...]] = TypeAdapter(whole, config=STRICT)
         return adapter.validator.validate_python
+
+    def fit(self, values: list[object]) -> list[object]:
+        """Adapt the values of another release's message, which may have more or fewer fields.
+
+        A release adds fields only at the end, each with a default that keeps the old meaning. So extra
+        values are dropped, and missing ones get their defaults.
+        """
+        fitted = values[: self.length]
+        for field in dataclasses.fields(self.cls)[len(values) :]:
+            if field.default_factory is not dataclasses.MISSING:
+                fitted.append(field.default_factory())
+            elif field.default is not dataclasses.MISSING:
+                fitted.append(field.default)
+            else:
+                break
+        return fitted
 
 
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
@@ -175,6 +192,11 @@ def encode(value: object) -> tuple[int, bytes]:
     return _NUMBERS[type(value)], pack([*value.__dict__.values()])
 
 
+def is_known_kind(kind: int) -> bool:
+    """Return True if a message with this number is registered."""
+    return kind in _KINDS
+
+
 def reply_kinds(cls: type) -> tuple[int, ...]:
     """Return the valid reply kinds of a request class.
 
@@ -197,14 +219,12 @@ def decode(kind: int, meta: bytes | memoryview, *, max_size: int = MAX_MESSAGE_S
     cls = known.cls
     if not isinstance(values, list):
         raise BadMessage(f"the metadata of {cls.__name__} (kind {kind}) is not a list")
+    if len(values) != known.length:
+        values = known.fit(values)
     try:
         return cls(*known.validate(values))
     except ValidationError as error:
         names = [*cls.__annotations__]
-        if len(values) > len(names):
-            raise BadMessage(
-                f"{cls.__name__} has {len(names)} fields, not {len(values)}"
-            ) from error
         first = error.errors(include_url=False, include_input=False)[0]
         field, *inner = first["loc"]
         where = ".".join([names[int(field)], *map(str, inner)])

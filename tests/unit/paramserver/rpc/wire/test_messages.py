@@ -1,13 +1,15 @@
 """Messages: fields are strict, kinds are known, errors name the field."""
 
 import importlib
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
 from paramserver.base.package_names import INSTALL_ROOT
-from paramserver.errors import BadMessage
+from paramserver.errors import BadMessage, RolledBack, UnknownTable
+from paramserver.rpc.requests import from_failure, to_failure
 from paramserver.rpc.tcp.connection import TRANSPORT_KINDS
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.codec import pack
@@ -53,6 +55,19 @@ def test_array_field_round_trips() -> None:
     assert np.array_equal(decode(kind, meta).array, [0, 1, 2])
 
 
+@pytest.mark.parametrize(
+    "last_fields", [[], [None], [None, [], "added", {"by": "a newer release"}]]
+)
+def test_another_release_may_have_more_or_fewer_fields(last_fields: list[object]) -> None:
+    assert decode(255, pack(["a", [], 2.5, *last_fields])) == Sample("a", [], 2.5)
+
+
+def test_an_unknown_error_becomes_its_nearest_known_base() -> None:
+    failure = replace(to_failure(RolledBack("gone", step=3)), code="NewerError")
+    error = from_failure(decode(*encode(failure)))
+    assert (type(error), error.text, error.detail) == (UnknownTable, "gone", {"step": 3})
+
+
 def test_a_default_is_not_shared() -> None:
     first, second = Sample("a", [], None), Sample("a", [], None)
     assert first.words == []
@@ -63,7 +78,7 @@ def test_a_default_is_not_shared() -> None:
     ("values", "text"),
     [
         ([], r"Sample\.name: Field required"),
-        (["a", [], None, None], r"Sample\.words: Field required"),
+        (["a", []], r"Sample\.maybe: Field required"),
         ([5, [], None, None, []], r"Sample\.name: Input should be a valid string"),
         ([b"a", [], None, None, []], r"Sample\.name"),
         (["a", [[1, 2, 3]], None, None, []], r"Sample\.pairs\.0"),
@@ -72,7 +87,6 @@ def test_a_default_is_not_shared() -> None:
         (["a", "ab", None, None, []], r"Sample\.pairs"),
         (["a", [], "1", None, []], r"Sample\.maybe"),
         (["a", [], None, [1], []], r"Sample\.array"),
-        (["a", [], None, None, [], 1], r"Sample has 5 fields, not 6"),
     ],
 )
 def test_a_wrong_field_is_named(values: list[object], text: str) -> None:
