@@ -66,6 +66,7 @@ nav:
   - The library:
       - how-to/library.md
       - how-to/sparse-tables.md
+      - how-to/access.md
       - how-to/custom-task.md
   - Concepts:
       - concepts/architecture.md

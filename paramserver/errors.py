@@ -43,6 +43,7 @@
     │   ├── UnknownTable
     │   │   └── RolledBack
     │   ├── Fenced
+    │   ├── PermissionDenied           exit 2
     │   ├── BlobUnavailable
     │   └── Unsupported
     └── StoreError                              a coordination store operation failed
@@ -303,6 +304,12 @@ class Fenced(Rejected):
 
     The writer is a deposed leader, or a shard whose table has since been restored elsewhere.
     """
+
+
+class PermissionDenied(Rejected):
+    """The client's credential does not permit the request, or the cluster does not accept it."""
+
+    exit_code = 2
 
 
 class BlobUnavailable(Rejected):

@@ -69,6 +69,9 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
         ),
         "tables": Command("paramserver.cli.tables:tables", "List or drop parameter tables."),
         "storage": Group("Manage the storage of checkpoints.", {"Commands": STORAGE}),
+        "credential": Command(
+            "paramserver.cli.credential:credential", "Issue a credential for readers or writers."
+        ),
         "drain": Command("paramserver.cli.drain:drain", "Empty a peer, so that it can be stopped."),
     },
     "Diagnose": {

@@ -44,7 +44,14 @@ from paramserver.errors import (
     UnknownTable,
     UserError,
 )
-from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork, idle_timeout_for
+from paramserver.rpc import (
+    ConnectionPool,
+    CredentialNetwork,
+    Identity,
+    RequestMessage,
+    TcpNetwork,
+    idle_timeout_for,
+)
 
 MAX_TIMEOUT = 86_400
 """The longest allowed client timeout, in seconds."""
@@ -128,7 +135,8 @@ class Client:
         """Create a table and set its initial weights.
 
         If the call fails without ``exist_ok``, the table is dropped again, provided the cluster is
-        reachable. With ``exist_ok`` it is kept, because other clients may already be using it.
+        reachable and the client may drop tables. With ``exist_ok`` it is kept, because other clients
+        may already be using it.
 
         Args:
             name: 1 to 200 letters, digits and ``. _ - : /``.
@@ -303,6 +311,7 @@ class Client:
         Raises:
             UnknownTable: There is no such table; the message lists the existing ones.
             Rejected: The table belongs to a run in progress.
+            PermissionDenied: The client has a credential, and not the cluster's secret.
         """
         deadline = self._deadline()
         await self._find(name)
@@ -373,6 +382,7 @@ async def connect(
     *,
     cluster: str = "local",
     secret_file: str | Path | None = None,
+    credential_file: str | Path | None = None,
     tls: Mapping[str, str | Path] | None = None,
     timeout: float = 10.0,
 ) -> AsyncIterator[Client]:
@@ -384,6 +394,8 @@ async def connect(
         secret_file: The file with the cluster's secret, or "" for none. If the cluster is not on
             loopback, it defaults to the file that ``paramserver start`` wrote, if it is in the home
             directory.
+        credential_file: In place of the secret, a file from ``paramserver credential``. Calls that
+            its access role does not permit raise `PermissionDenied`.
         tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
             and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
         timeout: Seconds that a call may go without progress before it fails.
@@ -392,9 +404,10 @@ async def connect(
         The client. It is closed when the ``async with`` block ends.
 
     Raises:
-        UserError: The address, secret file, certificates or timeout is invalid.
+        UserError: The address, secret file, credential file, certificates or timeout is invalid.
         Unreachable: No peer responds at ``address``.
-        AuthenticationFailed: The cluster has a different name or other credentials.
+        AuthenticationFailed: The cluster has a different name, secret or certificate authority.
+        PermissionDenied: The cluster does not accept the credential, which may have expired.
 
     Example:
         ```python
@@ -406,7 +419,12 @@ async def connect(
     """
     addresses = [peer.strip() for peer in str(address).split(",")]
     certificates = _tls_config(tls or {})
-    if secret_file is None and not certificates.enabled:
+    secret: ClusterSecret | Path
+    if credential_file is not None:
+        if secret_file:
+            raise UserError("pass either secret_file or credential_file, not both")
+        secret = Path(str(credential_file))
+    elif secret_file is None and not certificates.enabled:
         secret = read_default_secret(cluster, addresses)
     else:
         secret = Keyring(Path(str(secret_file))) if secret_file else b""
@@ -441,7 +459,7 @@ async def open_client(
     addresses: Sequence[str],
     *,
     cluster: str,
-    secret: ClusterSecret,
+    secret: ClusterSecret | Path,
     timeout: float,
     tls: TlsConfig | None = None,
 ) -> AsyncIterator[AnyClient]:
@@ -451,13 +469,17 @@ async def open_client(
         client_class: The class of the client to create.
         addresses: The addresses of one or more peers.
         cluster: The cluster's name.
-        secret: The cluster's secret; empty if it has none.
+        secret: The cluster's secret, which is empty if it has none, or the path of a credential file.
         timeout: Seconds that a call may go without progress.
         tls: The site's certificates, if the cluster uses them.
     """
     me = new_identity(None)
     identity = Identity(cluster, me.name, me.incarnation, "client")
-    pool = ConnectionPool(TcpNetwork(identity, secret, tls, idle_timeout=idle_timeout_for(timeout)))
+    idle_timeout = idle_timeout_for(timeout)
+    if isinstance(secret, Path):
+        pool = ConnectionPool(CredentialNetwork(identity, secret, tls, idle_timeout=idle_timeout))
+    else:
+        pool = ConnectionPool(TcpNetwork(identity, secret, tls, idle_timeout=idle_timeout))
     maps = RemoteMap(pool, addresses)
     try:
         await maps.refresh(timeout)

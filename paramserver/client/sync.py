@@ -491,6 +491,7 @@ def connect_sync(
     *,
     cluster: str = "local",
     secret_file: str | Path | None = None,
+    credential_file: str | Path | None = None,
     tls: Mapping[str, str | Path] | None = None,
     timeout: float = 10.0,
 ) -> SyncClient:
@@ -504,6 +505,8 @@ def connect_sync(
         secret_file: The file with the cluster's secret, or "" for none. If the cluster is not on
             loopback, it defaults to the file that ``paramserver start`` wrote, if it is in the home
             directory.
+        credential_file: In place of the secret, a file from ``paramserver credential``. Calls that
+            its access role does not permit raise `PermissionDenied`.
         tls: Your own certificates, if the cluster uses them: the paths ``ca_file``, ``cert_file``
             and ``key_file``, as in ``cluster.tls``. ``secret_file`` then has no default.
         timeout: Seconds that a call may go without progress before it fails.
@@ -512,9 +515,10 @@ def connect_sync(
         The client. Use it as a context manager, or call `SyncClient.close`.
 
     Raises:
-        UserError: The address, secret file, certificates or timeout is invalid.
+        UserError: The address, secret file, credential file, certificates or timeout is invalid.
         Unreachable: No peer responds at ``address``.
-        AuthenticationFailed: The cluster has a different name or other credentials.
+        AuthenticationFailed: The cluster has a different name, secret or certificate authority.
+        PermissionDenied: The cluster does not accept the credential, which may have expired.
 
     Example:
         ```python
@@ -525,6 +529,11 @@ def connect_sync(
         ```
     """
     connection = connect(
-        address, cluster=cluster, secret_file=secret_file, tls=tls, timeout=timeout
+        address,
+        cluster=cluster,
+        secret_file=secret_file,
+        credential_file=credential_file,
+        tls=tls,
+        timeout=timeout,
     )
     return SyncClient(connection, timeout)

@@ -38,7 +38,7 @@ class GetMap(RequestMessage[GetMapReply]):
     """
 
     after: MapVersion
-    wait: float
+    wait: Seconds
 
 
 @message(139)

@@ -12,7 +12,8 @@ training are declared in `nodes`, which loads them with the functions here.
     error_messages    words validation errors for users
     untrusted         validates documents that other processes wrote
     address           parses network addresses
-    secrets           finds, creates and reads the cluster's secret
+    secrets           finds, creates and reads the cluster's secret, and credential files
+    access            access roles, and the credentials that grant them
     keyring           follows the secret file while a process runs, so that the secret can be rotated
     spec/             the specifications of tables, optimizers and runs
 """
@@ -22,6 +23,13 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from paramserver.config.access import (
+        CREDENTIAL_NAME_PATTERN,
+        AccessRole,
+        ClientCredential,
+        Endorsement,
+        Grant,
+    )
     from paramserver.config.address import (
         EnsembleAddress,
         check_join,
@@ -75,9 +83,11 @@ if TYPE_CHECKING:
         StatusTokens,
         create_secret_file,
         default_secret_file,
+        read_credential,
         read_default_secret,
         read_secret,
         read_status_tokens,
+        write_credential,
     )
     from paramserver.config.sections import (
         DEFAULT_TIMEOUT,

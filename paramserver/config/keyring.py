@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from paramserver.base import open_file
+from paramserver.config.access import ClientCredential
 from paramserver.errors import ConfigurationError
 
 log = logging.getLogger(__name__)
@@ -125,12 +126,17 @@ class Keyring:
             self.reload()
 
 
-ClusterSecret: TypeAlias = bytes | Keyring
-"""A keyring, or one secret that never changes, such as a run generates. Empty bytes mean no secret."""
+ClusterSecret: TypeAlias = bytes | Keyring | ClientCredential
+"""A keyring, or one secret that never changes, such as a run generates. Empty bytes mean no secret.
+
+A client may hold a credential instead, whose keys then take the place of the secrets.
+"""
 
 
 def accepted_secrets(secret: ClusterSecret) -> tuple[bytes, ...]:
     """Return the secrets that a holder of ``secret`` accepts now, the primary one first."""
+    if isinstance(secret, ClientCredential):
+        return tuple(bytes.fromhex(one.key) for one in secret.endorsements)
     return secret.secrets if isinstance(secret, Keyring) else (secret,)
 
 
@@ -152,6 +158,10 @@ def describe_secrets(fingerprints: Iterable[str]) -> str:
 def _read_secrets(path: Path) -> tuple[bytes, ...]:
     where = f"cluster.secret_file: {path}"
     lines = [line.strip() for line in read_private_file(path, "cluster.secret_file").split(b"\n")]
+    if any(b"paramserver-credential/" in line for line in lines):
+        raise ConfigurationError(
+            f"{where}: a credential, not the secret: it works only as the credential_file of a client"
+        )
     if len(lines) == 1 and len(lines[0]) < MIN_SECRET_BYTES:
         raise ConfigurationError(
             f"{where}: shorter than {MIN_SECRET_BYTES} bytes; generate one with "

@@ -1,4 +1,4 @@
-"""Finds, creates and reads the cluster's secret file, and the status pages' tokens."""
+"""Finds, creates and reads secret files, credential files, and the status pages' tokens."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from paramserver.base import secret_file_name
+from paramserver.config.access import ClientCredential
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.keyring import (
     MIN_SECRET_BYTES,
@@ -95,6 +96,47 @@ def read_secret(config: PeerConfig, join: str | None) -> ClusterSecret:
     if cluster.insecure or cluster.tls.enabled:
         return b""
     return read_default_secret(cluster.name, addresses)
+
+
+def read_credential(path: Path) -> ClientCredential:
+    """Read a file that ``paramserver credential`` wrote.
+
+    Raises:
+        ConfigurationError: The file is missing, invalid, or accessible to other users.
+    """
+    try:
+        return ClientCredential.model_validate_json(read_private_file(path, "credential_file"))
+    except ValueError:
+        # The validation error would quote the file, which may be a secret.
+        raise ConfigurationError(
+            f"credential_file: {path}: not a credential of this release; issue one with "
+            "`paramserver credential`"
+        ) from None
+
+
+def write_credential(path: Path, credential: ClientCredential) -> None:
+    """Write a credential atomically to a file of mode 0600, which may hold an earlier credential.
+
+    Raises:
+        ConfigurationError: The file cannot be written, or holds something else, such as the secret.
+    """
+    if os.path.lexists(path):
+        try:
+            read_credential(path)
+        except ConfigurationError:
+            raise ConfigurationError(
+                f"{path} exists, and is not a private credential file: remove it, or choose another"
+            ) from None
+    try:
+        with tempfile.TemporaryDirectory(dir=path.parent) as folder:
+            staged = Path(folder, path.name)
+            staged.touch(0o600)
+            staged.write_text(f"{credential.model_dump_json(indent=2)}\n")
+            staged.replace(path)
+    except OSError as error:
+        raise ConfigurationError(
+            f"cannot write a credential to {path}: {error.strerror}"
+        ) from error
 
 
 def read_status_tokens(status: StatusConfig, secret: ClusterSecret) -> StatusTokens:

@@ -6,6 +6,7 @@ Start reading at `peer`.
 
     peer            builds the components, and starts them in order
     requests        routes each incoming request to its handler
+    authorization   decides which requests the holder of a credential may send
     drain           hands the peer's slices and work to other peers before it exits
     map_exchange    keeps shards that shut down on the same cluster map, without the coordinator
     broken_links    reports the shards that this peer cannot reach, and gets maps past a broken link

@@ -78,7 +78,7 @@ from paramserver.peer.map_exchange import MapExchange
 from paramserver.peer.neighbors import locate_neighbor
 from paramserver.peer.requests import RequestRouter
 from paramserver.rpc import (
-    GATEWAY_ROLE,
+    GATEWAY_KIND,
     ConnectionPool,
     DialMonitor,
     Gateway,
@@ -170,7 +170,7 @@ class Peer:
         self._hosts_coordinator = join is None and config.cluster.zookeeper.address is None
         is_gateway = self._hosts_coordinator and not candidate  # a driver with its own cluster
         self._identity = Identity(
-            config.cluster.name, me.name, me.incarnation, GATEWAY_ROLE if is_gateway else "peer"
+            config.cluster.name, me.name, me.incarnation, GATEWAY_KIND if is_gateway else "peer"
         )
         self._coordinator: Coordinator | None = None
         self._listener: Listener | None = None

@@ -21,6 +21,7 @@ from paramserver.cluster.messages import (
 )
 from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady, Unsupported
+from paramserver.peer.authorization import authorize
 from paramserver.rpc import (
     ConnectionPool,
     Handler,
@@ -79,8 +80,10 @@ class RequestRouter:
         """Call the handler for a request.
 
         Raises:
+            PermissionDenied: The sender's credential does not permit the request.
             Unsupported: This peer has no handler for the message type.
         """
+        authorize(request.connection.remote.grant, request.message, self.view.map)
         handler = self.handlers.get(type(request.message))
         if handler is None:
             raise Unsupported(
@@ -168,7 +171,7 @@ class RequestRouter:
                 f"peer {self.me.name} cannot create or drop tables: it is refused, because {refusal}"
             )
         leader = self.coordinator.leader()
-        forwarded = request.connection.remote.role != "client"
+        forwarded = request.connection.remote.kind != "client"
         if leader is None or leader.name == self.me.name or forwarded:
             raise NotReady("the cluster currently has no leader: retry shortly")
         timeout = LONG_POLL_FRACTION * self.timeout

@@ -42,12 +42,13 @@ if TYPE_CHECKING:
     )
     from paramserver.rpc.tcp.arena import ARENA
     from paramserver.rpc.tcp.dial import connect
-    from paramserver.rpc.tcp.gateway import GATEWAY_ROLE, Gateway
+    from paramserver.rpc.tcp.gateway import GATEWAY_KIND, Gateway
     from paramserver.rpc.tcp.liveness import idle_timeout_for
-    from paramserver.rpc.tcp.network import TcpNetwork
+    from paramserver.rpc.tcp.network import CredentialNetwork, TcpNetwork
     from paramserver.rpc.tcp.server import Server
     from paramserver.rpc.tcp.shared_memory import is_referenced
     from paramserver.rpc.tcp.sockets import is_local
+    from paramserver.rpc.tcp.tls.certificates import issue_credential
     from paramserver.rpc.transfer_times import TransferAverages, TransferTimes
     from paramserver.rpc.wire.codec import pack, unpack
     from paramserver.rpc.wire.frames import Limits

@@ -15,7 +15,7 @@ from functools import partial
 from paramserver.errors import NotReady
 from paramserver.rpc import Request
 from paramserver.shard.messages import HoldStep
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import MAX_HELD_STEPS, Slice
 from paramserver.shard.table import ShardTable
 
 MAX_READERS = 4096
@@ -27,6 +27,7 @@ class _Hold:
     """The step that each slice holds for one pull, and the functions that cancel its expiry."""
 
     table: ShardTable
+    preemptible: bool
     steps: dict[Slice, int] = field(default_factory=dict)
     cancels: list[Callable[[], None]] = field(default_factory=list)
 
@@ -46,9 +47,13 @@ class StepHolds:
             NotReady: The shard has `MAX_READERS` other holds.
         """
         message, reader = request.message, request.message.reader
+        grant = request.connection.remote.grant
+        preemptible = grant is not None and grant.access_role == "reader"
+        if not preemptible:
+            self._preempt(slices)
         if reader not in self._holds and len(self._holds) >= MAX_READERS:
             raise NotReady(f"a shard of table {table.name!r} serves too many pulls at once: retry")
-        hold = self._holds.setdefault(reader, _Hold(table))
+        hold = self._holds.setdefault(reader, _Hold(table, preemptible))
         for slice_ in slices:
             if slice_ in hold.steps:
                 slice_.release(hold.steps[slice_])
@@ -60,6 +65,18 @@ class StepHolds:
         hold.cancels = [timer.cancel]
         hold.cancels.append(request.connection.add_close_callback(release))
         return [hold.steps[slice_] for slice_ in slices]
+
+    def _preempt(self, slices: Sequence[Slice]) -> None:
+        """End the holds of read-only clients that leave no room for another hold on ``slices``.
+
+        Such a client could otherwise keep old steps for good, and so make a writer's pulls fail. An
+        honest one asks for another hold, as after a failover.
+        """
+        full = {slice_ for slice_ in slices if len(slice_.held) >= MAX_HELD_STEPS}
+        for reader, hold in [*self._holds.items()]:
+            is_in_the_way = len(self._holds) >= MAX_READERS or not full.isdisjoint(hold.steps)
+            if hold.preemptible and is_in_the_way:
+                self.release(reader)
 
     def release(self, reader: str) -> None:
         """End a reader's hold, if it has one."""

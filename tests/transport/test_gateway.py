@@ -12,7 +12,7 @@ import pytest
 from paramserver.config import tunneled_host
 from paramserver.errors import Unreachable
 from paramserver.rpc.tcp import gateway
-from paramserver.rpc.tcp.gateway import GATEWAY_ROLE, Gateway, Routes
+from paramserver.rpc.tcp.gateway import GATEWAY_KIND, Gateway, Routes
 from paramserver.rpc.wire.handshake import Identity
 from tests.harness.wire import (
     ME,
@@ -41,7 +41,7 @@ async def forwarding(peers: dict[str, str], asked: list[str] | None = None) -> A
             asked.append(address)
         return peers.get(address)
 
-    identity = Identity(ME.cluster, "launcher", 1, GATEWAY_ROLE)
+    identity = Identity(ME.cluster, "launcher", 1, GATEWAY_KIND)
     async with serving(echo, identity=identity, gateway=Gateway(SECRET, locate, SECONDS)) as server:
         yield server.address
 

@@ -73,7 +73,8 @@ async def check_secrets(
             subject = ("each of " if len(names) > 1 else "") + ", ".join(sorted(names))
             findings.problem(
                 f"{subject} {describe_secrets(secrets)}",
-                "Give every process the same secret file before you go on with the rotation.",
+                "Give every process the same secret file before you go on with the rotation. "
+                "A client with a credential needs one that was issued from that file.",
             )
     if unknown := [member.name for member in members if member.name not in known]:
         findings.problem(f"the secrets of {', '.join(unknown)} are unknown: no peer reports them")

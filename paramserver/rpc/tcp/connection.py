@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
+import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from paramserver.config import Grant
 from paramserver.errors import (
     AuthenticationFailed,
     BadFrame,
@@ -91,6 +93,8 @@ HANDSHAKE_TIMEOUT = 5.0
 IDLE_TIMEOUT = idle_timeout_for(10.0)
 FLUSH_TIMEOUT = 0.25
 """Seconds to wait for the body of a canceled request to be sent before aborting the connection."""
+EXPIRY_CHECK_INTERVAL = 1.0
+"""Seconds between checks of a credential's expiry. A single timer would miss a step of the clock."""
 TRANSPORT_KINDS = 16
 """Message kinds below this number are transport-level messages."""
 
@@ -113,6 +117,8 @@ class Connection(FrameStream):
         handshake_timeout: Seconds that the remote end has to authenticate.
         traffic: Counts the frames that are sent.
         gateway: Takes over the socket if the client asks to be forwarded to another peer.
+        admit: Called when a client has proved a grant. It returns the budget to use in place of
+            ``budget``, or raises the error with which the client is refused.
     """
 
     def __init__(
@@ -127,10 +133,13 @@ class Connection(FrameStream):
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
         traffic: Traffic | None = None,
         gateway: Gateway | None = None,
+        admit: Callable[[Grant], ReceiveBudget] | None = None,
     ) -> None:
         super().__init__(limits, checksum, traffic or Traffic())
         self._handshake = handshake
         self._gateway = gateway
+        self._admit = admit
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self._credentials = credentials
         self._certificate = b""
         self._unix = False
@@ -228,6 +237,10 @@ class Connection(FrameStream):
                 raise AuthenticationFailed(f"the server at {self.address} answered without TLS")
             raise self._credentials.mode_mismatch(self._handshake.me)
         reply = self._handshake.receive(message)
+        if (remote := self._handshake.remote) is not None and remote.grant is not None:
+            self._accept_grant(remote.grant)
+            if self.closed:
+                return
         if reply is not None:
             self._send(reply, _NONE, 0)
         if self._handshake.done:
@@ -248,6 +261,27 @@ class Connection(FrameStream):
             self._offer_shm()
             self.add_close_callback(self._credentials.watch(self._check_secrets))
             self._check_secrets()
+
+    def _accept_grant(self, grant: Grant) -> None:
+        """Apply the limits for a client with a credential, or refuse it, before it is welcomed."""
+        if self._unix:  # shared memory would expose this process's arena, with all its tables
+            raise AuthenticationFailed(f"{grant} is accepted only over TCP")
+        if self._admit is not None:
+            self._quota = self._admit(grant).quota(self._wake)
+        self._close_when_expired(grant)
+
+    def _close_when_expired(self, grant: Grant) -> None:
+        if time.time() < grant.expires:
+            self._expiry_timer = self._loop.call_later(
+                EXPIRY_CHECK_INTERVAL, self._close_when_expired, grant
+            )
+        else:
+            self._close_with_error(
+                AuthenticationFailed(
+                    f"{grant} expired {grant.expiry_date} by the clock of "
+                    f"{self._handshake.me.name}: ask for a new credential"
+                )
+            )
 
     def _check_secrets(self) -> None:
         """Close if the remote end's secret was removed, or else announce any change of this end's."""
@@ -511,6 +545,8 @@ class Connection(FrameStream):
             )
             self.opened.exception()
         self._pending.fail(self._connection_error)
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         if self._incoming is not None:
             self._incoming.cancel()
         if self._quota is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from paramserver.config import ClusterSecret, Keyring, TlsConfig, accepted_secrets
+from paramserver.config import ClientCredential, ClusterSecret, Keyring, TlsConfig, accepted_secrets
 from paramserver.errors import (
     AuthenticationFailed,
     ConfigurationError,
@@ -17,7 +17,7 @@ from paramserver.errors import (
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.tcp import same_host
 from paramserver.rpc.tcp.connection import HANDSHAKE_TIMEOUT, IDLE_TIMEOUT, Connection
-from paramserver.rpc.tcp.gateway import GATEWAY_ROLE, Routes
+from paramserver.rpc.tcp.gateway import GATEWAY_KIND, Routes
 from paramserver.rpc.tcp.tls.credentials import load_credentials
 from paramserver.rpc.wire.frames import Limits
 from paramserver.rpc.wire.handshake import ClientHandshake, Identity
@@ -109,11 +109,12 @@ async def _connect(
 
     connection: Connection | None = None
     tcp_sock = None
+    needs_tcp = routes.needs_tunnel(address) or isinstance(secret, ClientCredential)
     try:
         async with asyncio.timeout(timeout) as deadline:
             if address.startswith("unix:"):
                 _, connection = await loop.create_unix_connection(create_protocol, address[5:])
-            elif not routes.needs_tunnel(address) and (unix_sock := same_host.connect(address)):
+            elif not needs_tcp and (unix_sock := same_host.connect(address)):
                 _, connection = await loop.create_unix_connection(create_protocol, sock=unix_sock)
             else:
                 if credentials.requires_tls(unix=False):
@@ -154,6 +155,6 @@ async def _connect(
         if connection is not None:
             connection.abort()
         raise
-    if tcp_sock is not None and connection.remote.role == GATEWAY_ROLE:
+    if tcp_sock is not None and connection.remote.kind == GATEWAY_KIND:
         routes.gateway = routes.gateway or address
     return connection

@@ -23,6 +23,7 @@ from paramserver.base import Notifier
 from paramserver.errors import (
     AuthenticationFailed,
     ConnectionLost,
+    NotReady,
     ParamserverError,
     ProtocolError,
     Unreachable,
@@ -243,7 +244,7 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
                     break
                 self._receive(frame)
                 can_read = self._can_read()
-        except (ProtocolError, VersionMismatch, AuthenticationFailed) as error:
+        except (ProtocolError, NotReady) as error:
             self._close_with_error(error)
             return
         except ssl.SSLError as error:

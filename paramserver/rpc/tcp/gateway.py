@@ -32,8 +32,8 @@ from paramserver.rpc.wire.registry import encode
 
 log = logging.getLogger(__name__)
 
-GATEWAY_ROLE = "gateway"
-"""The role with which a gateway identifies itself in the handshake."""
+GATEWAY_KIND = "gateway"
+"""The kind of process as which a gateway identifies itself in the handshake."""
 HEAD_START = 0.25
 """Seconds for which a direct connection is tried alone, before the gateway is tried too."""
 MAX_FORWARDED = 1024

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from paramserver.config import ClusterSecret, TlsConfig
+import asyncio
+import contextlib
+from pathlib import Path
+
+from paramserver.config import ClusterSecret, TlsConfig, read_credential
+from paramserver.errors import AuthenticationFailed, ConfigurationError, PermissionDenied
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Handler
@@ -50,10 +55,15 @@ class TcpNetwork:
 
     async def connect(self, address: str, timeout: float) -> Connection:
         """Open an authenticated connection to the peer at ``address`` within ``timeout`` seconds."""
+        return await self._connect_with(self._secret, address, timeout)
+
+    async def _connect_with(
+        self, secret: ClusterSecret, address: str, timeout: float
+    ) -> Connection:
         return await connect(
             address,
             self._identity,
-            self._secret,
+            secret,
             timeout=timeout,
             tls=self._tls,
             idle_timeout=self._patience,
@@ -76,3 +86,49 @@ class TcpNetwork:
             gateway=self._gateway,
         )
         return await server.listen(host, port), server
+
+
+class CredentialNetwork(TcpNetwork):
+    """The network of a client that holds the credential in the file ``path``, and not the secret.
+
+    Raises:
+        ConfigurationError: The file is missing or invalid, or is meant for another cluster.
+    """
+
+    def __init__(
+        self, identity: Identity, path: Path, tls: TlsConfig | None, *, idle_timeout: float
+    ) -> None:
+        credential = read_credential(path)
+        if credential.cluster != identity.cluster:
+            raise ConfigurationError(
+                f"credential_file: {path}: issued for cluster {credential.cluster!r:.80}, not "
+                f"{identity.cluster!r}: pass that name as cluster"
+            )
+        super().__init__(identity, credential, tls, idle_timeout=idle_timeout)
+        self._path = path.absolute()
+
+    async def connect(self, address: str, timeout: float) -> Connection:
+        """Open a connection, and read the file again if the peer refuses the credential.
+
+        The file may hold a renewed credential by now. If it was issued during a rotation, it also has
+        an endorsement by each secret, and the peer may accept only one of them.
+
+        Raises:
+            PermissionDenied: The peer accepts nothing in the file. No caller retries this error.
+        """
+        tried = self._secret
+        try:
+            return await self._connect_with(tried, address, timeout)
+        except AuthenticationFailed as error:
+            refusal = str(error)
+        try:
+            stored = await asyncio.wait_for(asyncio.to_thread(read_credential, self._path), timeout)
+        except (ConfigurationError, TimeoutError):
+            raise PermissionDenied(refusal) from None
+        for credential in stored.alternatives():
+            if credential != tried:
+                with contextlib.suppress(AuthenticationFailed):
+                    connection = await self._connect_with(credential, address, timeout)
+                    self._secret = credential
+                    return connection
+        raise PermissionDenied(refusal)

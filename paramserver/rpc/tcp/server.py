@@ -8,7 +8,14 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
-from paramserver.config import ClusterSecret, TlsConfig, is_loopback, join_address
+from paramserver.config import (
+    AccessRole,
+    ClusterSecret,
+    Grant,
+    TlsConfig,
+    is_loopback,
+    join_address,
+)
 from paramserver.errors import AddressInUse, ConnectionLost, NotReady
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.receive_budget import BodyProgress, ReceiveBudget, find_stalled
@@ -24,6 +31,10 @@ log = logging.getLogger(__name__)
 
 MAX_CONNECTIONS = 1024
 """Maximum number of open connections, including those still in the handshake."""
+CONNECTION_SHARES: dict[AccessRole, float] = {"reader": 0.5, "writer": 0.25}
+"""The fraction of the connections that each access role may take, so that peers can always connect."""
+READERS_BUDGET = 128 << 20
+"""The bytes for readers' request bodies. They are set apart, so that no push waits for a reader."""
 STALL_CHECK_INTERVAL = 0.5
 """Seconds between checks for stalled uploads that hold memory which other connections need."""
 
@@ -68,6 +79,7 @@ class Server:
         self._handler = handler
         self._limits = limits if limits is not None else Limits()
         self._budget = budget if budget is not None else ReceiveBudget()
+        self._readers_budget = ReceiveBudget(READERS_BUDGET)
         self._max_connections = max_connections
         self._handshake_timeout = handshake_timeout
         self._patience = idle_timeout
@@ -92,7 +104,7 @@ class Server:
         found = {
             (one.remote.name, *one.remote_fingerprints)
             for one in self._connections
-            if one.remote.name
+            if one.remote.name and one.remote_fingerprints
         }
         return [(name, fingerprints) for name, *fingerprints in sorted(found)]
 
@@ -152,12 +164,28 @@ class Server:
             handshake_timeout=self._handshake_timeout,
             traffic=self._traffic,
             gateway=self._gateway,
+            admit=self._admit,
         )
         if len(self._connections) >= self._max_connections:
             self._shed_connection(connection)
         self._connections[connection] = None
         connection.add_close_callback(lambda: self._connections.pop(connection, None))
         return connection
+
+    def _admit(self, grant: Grant) -> ReceiveBudget:
+        """Return the budget for the requests of a client that has proved ``grant``.
+
+        Raises:
+            NotReady: Its access role has used up its share of the connections.
+        """
+        grants = filter(None, (connection.remote.grant for connection in self._connections))
+        taken = sum(other.access_role == grant.access_role for other in grants)
+        if taken >= CONNECTION_SHARES[grant.access_role] * self._max_connections:
+            raise NotReady(
+                f"{self._identity.name} has {taken} connections of {grant.access_role}s already: "
+                "try again later"
+            )
+        return self._readers_budget if grant.access_role == "reader" else self._budget
 
     def _shed_connection(self, new_connection: Connection) -> None:
         """Reject one connection, because the server has reached its connection limit.

@@ -22,7 +22,7 @@ import xxhash
 
 from paramserver.errors import BadFrame, TooLarge, VersionMismatch
 
-PROTOCOL = 29
+PROTOCOL = 30
 MAGIC = b"PS"
 _WITHOUT_CRC = struct.Struct("<6sBBIIIQQ")
 _HEADER = struct.Struct("<6sBBIIIQQI")

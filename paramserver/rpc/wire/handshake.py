@@ -18,6 +18,9 @@ Each end proves its primary secret, and accepts a proof of any secret in its key
 (`paramserver.config.keyring`). When its keyring changes, an end proves its primary secret again on the
 open connection, with `Reauthenticate`. A connection therefore outlives the secret that opened it, but
 only if both ends know a later one.
+
+A client with a credential (`paramserver.config.access`) sends its grant in `Hello`. For the life of
+that connection, both ends use the keys of this grant in place of the secrets.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ import os
 from dataclasses import dataclass
 
 from paramserver.base import MIN_IDLE_TIMEOUT, secret_file_name
-from paramserver.config import ClusterSecret, accepted_secrets, fingerprint
+from paramserver.config import ClientCredential, ClusterSecret, Grant, accepted_secrets, fingerprint
 from paramserver.errors import AuthenticationFailed, BadMessage
 from paramserver.rpc.wire.codec import pack
 from paramserver.rpc.wire.frames import PROTOCOL
@@ -40,12 +43,18 @@ MAX_NAME = 200
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Identifies one end of a connection; ``role`` is "peer", "gateway" or "client"."""
+    """Identifies one end of a connection.
+
+    Attributes:
+        kind: "peer", "gateway" or "client". Like the name, it is only what that end claims.
+        grant: The grant that a remote client has proved; None if it has proved the secret itself.
+    """
 
     cluster: str
     name: str
     incarnation: int
-    role: str = "peer"
+    kind: str = "peer"
+    grant: Grant | None = None
 
     def __str__(self) -> str:
         return f"{self.name} of cluster {self.cluster}"
@@ -76,8 +85,8 @@ def _derive(
             purpose,
             PROTOCOL,
             binding,
-            [client.cluster, client.name, client.incarnation, client.role, client.nonce],
-            [server.cluster, server.name, server.incarnation, server.role, nonce],
+            [client.cluster, client.name, client.incarnation, client.kind, client.nonce],
+            [server.cluster, server.name, server.incarnation, server.kind, nonce],
         ]
     )
     return hmac.new(secret, transcript, hashlib.sha256).digest()
@@ -88,9 +97,6 @@ class _Handshake:
 
     Over TLS, set ``binding`` before the first message. Once ``done`` is True, ``remote`` and the
     negotiated ``idle_timeout`` are set.
-
-    Attributes:
-        remote_fingerprints: The fingerprints of the secrets that the remote end says it accepts.
     """
 
     _purpose: str
@@ -106,15 +112,38 @@ class _Handshake:
         self.remote: Identity | None = None
         self.binding = b""
         self.done = False
-        self.remote_fingerprints: list[str] = []
+        self._remote_grant: Grant | None = None
+        self._remote_fingerprints: list[str] = []
         self._transcript: tuple[Hello, Identity, bytes] | None = None
         self._announced: tuple[bytes, ...] = ()
         self._remote_proof = b""
         self._remote_secret: bytes | None = None
 
+    @property
+    def remote_fingerprints(self) -> list[str]:
+        """The fingerprints of the secrets that the remote end says it accepts.
+
+        For a client with a credential, they name those of this end's secrets for which it has a key.
+        """
+        if self._remote_grant is None:
+            return self._remote_fingerprints
+        return [
+            fingerprint(secret)
+            for secret in accepted_secrets(self._secret)
+            if fingerprint(self._key_for(secret)) in self._remote_fingerprints
+        ]
+
+    def _secrets(self) -> tuple[bytes, ...]:
+        """Return the secrets, or a grant's keys, that this connection accepts; the primary first."""
+        return tuple(map(self._key_for, accepted_secrets(self._secret)))
+
+    def _key_for(self, secret: bytes) -> bytes:
+        grant = self._remote_grant
+        return secret if grant is None else grant.derive_key(secret, self.me.cluster)
+
     def announce_secrets(self) -> Reauthenticate | None:
         """Return the message to send if the remote end does not know this end's current secrets."""
-        secrets = accepted_secrets(self._secret)
+        secrets = self._secrets()
         if secrets == self._announced:
             return None
         self._announced = secrets
@@ -122,12 +151,14 @@ class _Handshake:
 
     def reauthenticate(self, message: Reauthenticate) -> None:
         """Record the remote end's new proof. Call `check_remote` next."""
-        self._remote_proof, self.remote_fingerprints = message.proof, message.fingerprints
+        self._remote_proof, self._remote_fingerprints = message.proof, message.fingerprints
 
     def check_remote(self) -> None:
         """Raise `AuthenticationFailed` if the secret that the remote end has proved was removed."""
         if not self._accepts_remote():
             assert self.remote is not None
+            if self._remote_grant is not None:
+                raise credential_mismatch(self._remote_grant, str(self.me))
             raise AuthenticationFailed(
                 f"{self.me} no longer accepts the secret of {self.remote.name}: give both the "
                 "current secret file"
@@ -140,7 +171,7 @@ class _Handshake:
         remote end may switch to a new secret before this end's file has it. The connection then rests
         on the old secret, until the new one arrives here and the kept proof can be verified.
         """
-        secrets = accepted_secrets(self._secret)
+        secrets = self._secrets()
         for secret in secrets:
             if self._remote_proves(secret):
                 self._remote_secret = secret
@@ -151,11 +182,11 @@ class _Handshake:
         if not self._accepts_remote():
             return False
         assert self._remote_secret is not None
-        self.remote_fingerprints = [fingerprint(self._remote_secret)]
+        self._remote_fingerprints = [fingerprint(self._remote_secret)]
         return True
 
     def _first_proof(self) -> bytes:
-        self._announced = accepted_secrets(self._secret)[:1]
+        self._announced = self._secrets()[:1]
         return self._proof(self._announced[0], self._purpose)
 
     def _remote_proves(self, secret: bytes) -> bool:
@@ -175,7 +206,8 @@ class ClientHandshake(_Handshake):
     def hello(self) -> Hello:
         """The first message of the handshake."""
         me = self.me
-        return Hello(me.cluster, me.name, me.incarnation, me.role, self._nonce)
+        grant = self._secret.grant if isinstance(self._secret, ClientCredential) else None
+        return Hello(me.cluster, me.name, me.incarnation, me.kind, self._nonce, grant)
 
     def receive(self, message: object) -> Proof | None:
         """Process the server's next message; return the reply to send, if any.
@@ -186,11 +218,13 @@ class ClientHandshake(_Handshake):
         """
         if isinstance(message, Challenge) and self._transcript is None:
             _check_greeting(message)
-            server = Identity(message.cluster, message.name, message.incarnation, message.role)
+            server = Identity(message.cluster, message.name, message.incarnation, message.kind)
             self._transcript = self.hello, server, message.nonce
             if server.cluster != self.hello.cluster:
                 raise _cluster_mismatch(self.hello.cluster, server.cluster)
             if not self._verify_first_proof(message.proof):
+                if self.hello.grant is not None:
+                    raise credential_mismatch(self.hello.grant, str(server))
                 theirs = not self._remote_proves(b"")
                 raise secret_mismatch(self.hello.name, bool(self._secret), server, theirs)
             self.remote = server
@@ -220,14 +254,19 @@ class ServerHandshake(_Handshake):
                 raise _cluster_mismatch(message.cluster, self.me.cluster)
             me = self.me
             self._transcript = message, me, self._nonce
+            self._remote_grant = message.grant
             proof = self._first_proof()
-            return Challenge(me.cluster, me.name, me.incarnation, me.role, self._nonce, proof)
+            return Challenge(me.cluster, me.name, me.incarnation, me.kind, self._nonce, proof)
         if isinstance(message, Proof) and self._transcript is not None and not self.done:
             hello = self._transcript[0]
             if not self._verify_first_proof(message.proof):
+                if hello.grant is not None:
+                    raise credential_mismatch(hello.grant, str(self.me))
                 theirs = not self._remote_proves(b"")
                 raise secret_mismatch(hello.name, theirs, self.me, bool(self._secret))
-            self.remote = Identity(hello.cluster, hello.name, hello.incarnation, hello.role)
+            self.remote = Identity(
+                hello.cluster, hello.name, hello.incarnation, hello.kind, hello.grant
+            )
             self.done = True
             mine = self.idle_timeout
             self.idle_timeout = _negotiate_idle_timeout(mine, message.idle_timeout)
@@ -247,7 +286,7 @@ def _check_greeting(greeting: Hello | Challenge) -> None:
 
     Raises `BadMessage` if a name is too long or unprintable, or if the nonce has the wrong size.
     """
-    for name in (greeting.cluster, greeting.name, greeting.role):
+    for name in (greeting.cluster, greeting.name, greeting.kind):
         if len(name) > MAX_NAME or not name.isprintable():
             raise BadMessage(
                 f"invalid name of {len(name)} characters: the limit is {MAX_NAME}, all printable"
@@ -282,6 +321,13 @@ def different_secrets(one: str, other: str, cluster: str) -> AuthenticationFaile
         f"{one} and {other} hold different secrets: give both the same cluster.secret_file "
         f"(--secret-file FILE), or copy {secret_file_name(cluster)} from the machine that started "
         "the cluster"
+    )
+
+
+def credential_mismatch(grant: Grant, server: str) -> AuthenticationFailed:
+    """Return the error for a credential that is forged, or stems from another secret."""
+    return AuthenticationFailed(
+        f"{grant} was not issued with the secret that {server} uses: ask for a new credential"
     )
 
 

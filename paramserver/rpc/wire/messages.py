@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from paramserver.config import MAX_SECRETS
+from paramserver.config import MAX_SECRETS, Grant
 from paramserver.rpc.wire.registry import FAILURE, PROGRESS, message
 
 Fingerprints = Annotated[
@@ -18,13 +18,14 @@ Fingerprints = Annotated[
 
 @message(1)
 class Hello:
-    """The client's first message: its identity and its nonce."""
+    """The client's first message: its identity, its nonce, and the grant of its credential, if any."""
 
     cluster: str
     name: str
     incarnation: int
-    role: str
+    kind: str
     nonce: bytes
+    grant: Grant | None = None
 
 
 @message(2)
@@ -34,7 +35,7 @@ class Challenge:
     cluster: str
     name: str
     incarnation: int
-    role: str
+    kind: str
     nonce: bytes
     proof: bytes
 

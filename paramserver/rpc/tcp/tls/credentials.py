@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from paramserver.base import pipe_with, regular_file_size
 from paramserver.config import (
+    ClientCredential,
     ClusterSecret,
     Keyring,
     TlsConfig,
@@ -23,7 +24,12 @@ from paramserver.config import (
     read_private_file,
 )
 from paramserver.errors import AuthenticationFailed, ConfigurationError
-from paramserver.rpc.wire.handshake import Identity, different_secrets, secret_mismatch
+from paramserver.rpc.wire.handshake import (
+    Identity,
+    credential_mismatch,
+    different_secrets,
+    secret_mismatch,
+)
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +62,8 @@ class Credentials:
         if self._site is not None:
             self._loaded = _file_versions(self._site)
             self._contexts = _site_contexts(self._site)
+        elif isinstance(secret, ClientCredential):
+            self._contexts = _credential_contexts(secret)
 
     def requires_tls(self, *, unix: bool) -> bool:
         """Return True if a connection must begin with a TLS handshake.
@@ -120,9 +128,12 @@ class Credentials:
             return None
         if self._site is not None:
             return AuthenticationFailed(f"{text}; check cluster.tls and the clock on both")
+        if isinstance(self._secret, ClientCredential):
+            mismatch = credential_mismatch(self._secret.grant, remote)
+            return AuthenticationFailed(f"{mismatch}, or pass tls if the cluster has cluster.tls")
         if other_key:
             return different_secrets(me.name, remote, me.cluster)
-        if len(accepted_secrets(self._secret)) > 1:  # see `certificates.issue`
+        if len(accepted_secrets(self._secret)) > 1:  # see `certificates._self_sign`
             mismatch = different_secrets(me.name, remote, me.cluster)
             return AuthenticationFailed(f"{mismatch}; or else only one of them has cluster.tls")
         return AuthenticationFailed(f"{text}; set cluster.tls on both, or on neither")
@@ -149,6 +160,11 @@ def describe(error: OSError) -> str:
     return "not in PEM format" if isinstance(error, ssl.SSLError) else str(error.strerror)
 
 
+def _first_certificate(chain: str) -> str:
+    first = _PEM_CERTIFICATE.search(chain)
+    return first[0] if first else ""
+
+
 def _new_contexts(certificate: str) -> Contexts:
     """Return contexts that require TLS 1.3 and a peer certificate. No authority is loaded yet."""
     client, server = (
@@ -157,7 +173,7 @@ def _new_contexts(certificate: str) -> Contexts:
     )
     for context in (client, server):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # all members have the same rights, at any address
+        context.check_hostname = False  # all peers have the same rights, at any address
         context.verify_mode = ssl.CERT_REQUIRED
     server.num_tickets = 0  # a resumed session would skip the check of the certificate
     return Contexts(client, server, ssl.PEM_cert_to_DER_cert(certificate))
@@ -167,14 +183,24 @@ def _new_contexts(certificate: str) -> Contexts:
 def _derived_contexts(secrets: tuple[bytes, ...]) -> Contexts:
     from paramserver.rpc.tcp.tls.certificates import issue
 
-    assert all(secrets), "anyone could derive the authority of an empty secret"
-    issued = issue(secrets)
-    contexts = _new_contexts(issued.certificate)
+    return _contexts_from_pem(*issue(secrets))
+
+
+def _credential_contexts(credential: ClientCredential) -> Contexts:
+    certificate = credential.endorsements[0].certificate
+    try:
+        return _contexts_from_pem(credential.authorities, certificate, credential.private_key)
+    except (OSError, TypeError, ValueError) as error:
+        raise ConfigurationError(f"{credential.grant} is damaged: copy its file again") from error
+
+
+def _contexts_from_pem(authorities: str, certificate: str, private_key: str) -> Contexts:
+    contexts = _new_contexts(_first_certificate(certificate))
     for context in (contexts.client, contexts.server):
         # The ssl module can load a private key only from a path.
-        with pipe_with(issued.certificate.encode()) as chain, pipe_with(issued.key.encode()) as key:
+        with pipe_with(certificate.encode()) as chain, pipe_with(private_key.encode()) as key:
             context.load_cert_chain(f"/dev/fd/{chain.fileno()}", f"/dev/fd/{key.fileno()}")
-        context.load_verify_locations(cadata=issued.authorities)
+        context.load_verify_locations(cadata=authorities)
     return contexts
 
 
@@ -196,8 +222,7 @@ def _site_contexts(tls: TlsConfig) -> Contexts:
     where = f"cluster.tls.cert_file: {certificate}"
     try:
         regular_file_size(certificate)
-        first = _PEM_CERTIFICATE.search(certificate.read_text(errors="replace"))
-        contexts = _new_contexts(first[0] if first else "")
+        contexts = _new_contexts(_first_certificate(certificate.read_text(errors="replace")))
         for context in (contexts.client, contexts.server):
             where = f"cluster.tls.ca_file: {ca}"
             regular_file_size(ca)

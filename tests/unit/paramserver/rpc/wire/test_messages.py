@@ -138,5 +138,5 @@ def test_wire_format_is_fields_in_order() -> None:
     # Whatever changes these bytes needs another `paramserver.rpc.wire.frames.PROTOCOL`.
     assert encode(Hello("c", "n", 1, "peer", b"\0" * 16)) == (
         1,
-        b"\x95\xa1c\xa1n\x01\xa4peer\xc4\x10" + b"\0" * 16,
+        b"\x96\xa1c\xa1n\x01\xa4peer\xc4\x10" + b"\0" * 16 + b"\xc0",
     )
