@@ -67,6 +67,7 @@ nav:
       - how-to/library.md
       - how-to/sparse-tables.md
       - how-to/access.md
+      - how-to/rows.md
       - how-to/custom-task.md
   - Concepts:
       - concepts/architecture.md

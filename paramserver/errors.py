@@ -245,7 +245,7 @@ class Quarantined(Rejected):
 class ShardFull(Rejected):
     """A shard has no memory for new rows. It still serves pulls, and updates the rows that it has.
 
-    After `SparseTableClient.push`, ``detail["ids"]`` has the ids whose gradients were not applied.
+    After `SparseTableClient.push` or ``set``, ``detail["ids"]`` has the ids that were not updated.
     """
 
     exit_code = 3

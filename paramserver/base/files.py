@@ -77,13 +77,17 @@ def write_atomic(path: Path, data: bytes) -> None:
 
 
 @contextlib.contextmanager
-def open_atomic(path: Path) -> Iterator[BufferedWriter]:
+def open_atomic(path: Path, *, concurrent: bool = False) -> Iterator[BufferedWriter]:
     """Open a file that replaces ``path`` at the end of the block, unless the block raises.
+
+    With ``concurrent``, the temporary file gets a hidden, random name, so that several writers of one
+    path cannot mix their data. The next writer then does not replace what a killed one has left.
 
     Raises:
         NotReady: The disk is full, or the directory is not writable.
     """
-    part = path.with_name(path.name + ".part")
+    name = f".{path.name}.{os.urandom(8).hex()}" if concurrent else path.name
+    part = path.with_name(f"{name}.part")
     try:
         with part.open("wb") as file:
             yield file

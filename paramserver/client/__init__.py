@@ -12,7 +12,8 @@ does, using this package). Start reading at `connect`, and then read `table` and
     pushes, window    send an SSP, ASP or DiLoCo push, and limit those that a handle has in flight
     steps             pushes the partial sums of a BSP step, and waits for the step
     versions          makes a pull of a BSP table return one step from all slices
-    rows              pulls rows, and lays out the rows of a push
+    rows              pulls and scans rows, and lays out the rows of a push
+    parquet           writes rows to a Parquet file, and reads them from such files
     checkpoints       requests a table's checkpoint, and waits for a restore
     operator          administrative requests, such as stopping a run or draining a peer
     run_config        reads a run's configuration from the coordinator
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from paramserver.client.results import PulledTable, PushResult
     from paramserver.client.retry import SCHEDULER_UNAVAILABLE, Deadline, RetryState, retry_until
     from paramserver.client.routing import GroupCall, Router, find_table
+    from paramserver.client.rows import RowCursor
     from paramserver.client.run_config import cluster_flags, list_runs, read_run_config
     from paramserver.client.steps import (
         MAX_ORDERING_DELAY,

@@ -46,6 +46,7 @@ class NumberedPush:
     learning_rate: float | None
     rows: RowPayload | None
     rules: Callable[[], RoundRules] | None
+    sets_rows: bool
     result: PushResult = field(default_factory=PushResult)
     refusals: dict[int, str] = field(default_factory=dict)
     _tickets: dict[int, int] = field(default_factory=dict)  # of the slices that it was sent to
@@ -107,7 +108,9 @@ class NumberedPush:
         encoded = isinstance(self.values, Encoded)
         if self.rules is not None:
             return JoinRound(*header, slices, self.rules(), ticket, encoded)
-        return Push(*header, self.scale, slices, ticket, self.learning_rate, rows, encoded)
+        return Push(
+            *header, self.scale, slices, ticket, self.learning_rate, rows, encoded, self.sets_rows
+        )
 
     async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:
         """Poll a primary until it has committed the DiLoCo round that this push has joined."""

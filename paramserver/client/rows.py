@@ -1,10 +1,11 @@
-"""Pulls rows, and divides the rows of a push among requests.
+"""Pulls and scans rows, and divides the rows of a push among requests.
 
 Both `SparseTableClient` and the workers of a run use this module.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,14 +13,26 @@ import numpy as np
 
 from paramserver.base import Floats
 from paramserver.client.routing import GroupCall, Router, SliceGroup
-from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES, Keys, Rows, slice_offsets
+from paramserver.config import KEY_BYTES, MAX_PUSH_BYTES, Keys, RowBlock, Rows, slice_offsets
 from paramserver.errors import BadMessage, UserError
-from paramserver.shard.messages import MAX_PULL_BYTES, PullRows, SliceVersion
+from paramserver.shard.messages import (
+    MAX_PULL_BYTES,
+    ListedRows,
+    ListRows,
+    PullRows,
+    SliceVersion,
+    max_listed_rows,
+)
 
 MAX_REQUEST_BYTES = 4 << 20
 """The bytes of rows above which a push to several slices of one shard is split into more requests.
 
 A shard updates this many bytes in one turn of its event loop, which is the cheapest way.
+"""
+SMALL_PAGE_FRACTION = 1 / 128
+"""The size of a scan's first page of each slice, relative to the largest page.
+
+A reply is padded to the size that was requested, so a small table should not be asked for large pages.
 """
 
 
@@ -102,6 +115,53 @@ def _slices_with_keys(router: Router, offsets: Sequence[Sequence[int]]) -> list[
     return slices or None
 
 
+class RowCursor:
+    """The position of a scan of one sparse table, which reads the rows in pages by ascending key.
+
+    The position is a key, which means the same on every replica and in every version. The shards
+    therefore keep nothing for a scan, and it continues through failovers and moves without skipping or
+    repeating a row. See `ListRows` for ``store`` and ``step``.
+
+    Attributes:
+        done: True once the last page has been read.
+    """
+
+    def __init__(self, router: Router, store: int, step: int | None) -> None:
+        self._router, self._store, self._step = router, store, step
+        self._slices = router.entry.slices
+        _, self._spec = router.entry.spec.sparse_tables[store]
+        self._slice = self._start = 0
+        self._read = self._stored = 0  # rows of the current slice
+        self.done = False
+
+    async def next_page(self) -> tuple[RowBlock, SliceVersion]:
+        """Return the next keys and weights, which may be none, and the version that they are from.
+
+        Raises:
+            RequestFailed, NotReady: A primary did not respond in time. The cursor has not moved.
+        """
+        ((page, reply),) = await self._router.send_to_all(self._request, slices=[self._slice])
+        if reply.next is None:
+            self._slice += 1
+            self._start = self._read = self._stored = 0
+            self.done = self._slice == self._slices
+        else:
+            self._start, self._stored = reply.next, reply.stored
+            self._read += reply.count
+        return page.part(0, reply.count), reply.version
+
+    async def _request(self, call: GroupCall) -> tuple[RowBlock, ListedRows]:
+        most = max_listed_rows(self._spec)
+        # If the caller deletes the rows that it has read, all stored rows are still to come.
+        left = self._stored - self._read if self._stored > self._read else self._stored
+        limit = min(left + math.ceil(most * SMALL_PAGE_FRACTION), most)
+        page = RowBlock(np.empty(limit, np.uint64), np.empty((limit, self._spec.dim), np.float32))
+        message = ListRows(
+            self._router.table, call.group.refs, self._store, self._step, self._start, limit
+        )
+        return page, await call.request(message, into=page.buffers())
+
+
 class RowPayload:
     """The row gradients of one push, divided among the table's ``slices`` slices.
 
@@ -113,7 +173,7 @@ class RowPayload:
         if (size := sum([block.nbytes for block in rows])) > MAX_PUSH_BYTES:
             raise UserError(
                 f"a push to table {table!r} has {size / 2**20:,.0f} MiB of distinct ids and their "
-                f"gradients, but the limit is {MAX_PUSH_BYTES >> 20}: use smaller batches"
+                f"rows, but the limit is {MAX_PUSH_BYTES >> 20}: use smaller batches"
             )
         self._rows = [(block, slice_offsets(block.keys, slices)) for block in rows]
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.base import Floats
 from paramserver.client.results import PushResult
+from paramserver.client.rows import RowCursor
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, check_integer, to_numpy
 from paramserver.client.versions import read_one_step
@@ -32,6 +34,7 @@ from paramserver.errors import NonFinite, ShardFull, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
 _NO_ELEMENTS = np.empty(0, np.float32)
+DEFAULT_BATCH_SIZE = 1 << 16
 MAX_REMEMBERED_IDS = 1 << 18
 """The maximum number of ids for which a handle caches the sort order of its last pull.
 
@@ -85,7 +88,7 @@ def as_ids(table: str, ids: object) -> Ids:
 
 
 class SparseTableClient:
-    """A handle to a sparse table: pull rows by id, and push their gradients.
+    """A handle to a sparse table: pull rows by id, push their gradients, or set, delete and scan them.
 
     Get one from `Client.create_sparse_table` or `Client.open_sparse_table`. Ids are integer arrays of
     any shape: NumPy, PyTorch or JAX arrays, or lists. A uint64 and the int64 with the same bits are one
@@ -194,9 +197,23 @@ class SparseTableClient:
             RequestFailed: The outcome is unknown; calling again may apply the gradients twice.
         """
         block = self._gradients(ids, gradients)
+        return await self._push(block, scale=scale, learning_rate=learning_rate)
+
+    async def _push(
+        self,
+        block: RowBlock,
+        *,
+        scale: float = 1.0,
+        learning_rate: float | None = None,
+        sets_rows: bool = False,
+    ) -> PushResult:
         try:
             return await self._table.push_checked(
-                _NO_ELEMENTS, rows=(block,), scale=scale, learning_rate=learning_rate
+                _NO_ELEMENTS,
+                rows=(block,),
+                scale=scale,
+                learning_rate=learning_rate,
+                sets_rows=sets_rows,
             )
         except ShardFull as error:
             offsets = slice_offsets(block.keys, self._table.router.entry.slices)
@@ -233,25 +250,174 @@ class SparseTableClient:
             _NO_ELEMENTS, rows, step, microbatch, examples
         )
 
+    async def set(self, ids: object, weights: object) -> None:
+        """Give rows exactly these weights, and wait until all replicas have them.
+
+        The rows need not exist, and do not await admission. Their optimizer state and their age start
+        anew. The call has the guarantees of a `push`, and like a push it counts as one update of the
+        table, for ``expire_after`` and for the optimizer's schedule.
+
+        Args:
+            ids: Integers of any shape. If an id repeats, its last weights count. The distinct ids and
+                their weights may take up to 64 MiB.
+            weights: [*ids.shape, dim]; cast to float32.
+
+        Raises:
+            UserError: The ids or a shape is invalid, or the table uses BSP; nothing was sent.
+            NonFinite: The weights contain NaN or infinity; nothing was sent.
+            ShardFull: A shard has no room for new rows, and set none of its part. The error's
+                ``detail["ids"]`` are the ids of that part; all others were set.
+            RequestFailed: Any of the rows may have been set; call again.
+        """
+        self._require_no_steps()
+        array, values = self._flatten(ids, weights, "weights")
+        if not is_finite(values.reshape(-1)):
+            first = array[~np.isfinite(values).all(axis=1)][0]
+            raise NonFinite(
+                f"the weights of id {first} for table {self.name!r} contain NaN or infinity: not sent"
+            )
+        keys, positions = distinct_keys(array)
+        last = np.zeros(len(keys), np.intp)
+        np.maximum.at(last, positions, np.arange(len(positions)))
+        await self._push(RowBlock(keys, values.take(last, axis=0)), sets_rows=True)
+
+    async def delete(self, ids: object) -> None:
+        """Delete rows with their optimizer state and admission counters, on all replicas.
+
+        The ids are then like ids that the table has never seen, so a later push creates new rows. The
+        call has the guarantees of a `push`, and counts as one update. A full shard accepts it. In a
+        durable table, call `checkpoint` afterward, or a rollback may bring the rows back.
+
+        Args:
+            ids: Integers of any shape, at most as many as `set` takes. They need not have rows.
+
+        Raises:
+            UserError: The ids are invalid, or the table uses BSP; nothing was sent.
+            RequestFailed: Any of the rows may have been deleted; call again.
+        """
+        self._require_no_steps()
+        keys, _ = distinct_keys(as_ids(self.name, ids).reshape(-1))
+        absent = np.broadcast_to(np.float32(np.nan), (len(keys), self.dim))
+        await self._push(RowBlock(keys, absent), sets_rows=True)
+
+    async def scan(
+        self, *, batch_size: int = DEFAULT_BATCH_SIZE
+    ) -> AsyncIterator[tuple[Ids, Floats]]:
+        """Iterate over all rows in batches, in no useful order, with ``async for``.
+
+        A scan is not a snapshot, not even in BSP. It returns each row that exists throughout the scan
+        exactly once, also across failovers, with weights that the row had at some moment of the scan.
+        A row that is created or deleted meanwhile is returned at most once. The shards keep nothing for
+        a scan, so you may pause or abandon it.
+
+        Args:
+            batch_size: The most rows in a batch. Any batch may have fewer, but none is empty.
+
+        Yields:
+            The ids, int64 [n], and their weights, float32 [n, dim].
+
+        Raises:
+            UserError: ``batch_size`` is not a positive integer.
+            RequestFailed, NotReady: A primary did not respond in time.
+            UnknownTable: The table was dropped or rolled back.
+        """
+        if not isinstance(batch_size, int | np.integer) or batch_size < 1:
+            raise UserError(f"batch_size must be a positive integer, not {batch_size!r:.80}")
+        cursor = RowCursor(self._table.router, 0, None)
+        while not cursor.done:
+            page, _ = await cursor.next_page()
+            for start in range(0, len(page.keys), batch_size):
+                keys, weights = page.part(start, start + int(batch_size))
+                yield ids_of(keys), weights
+
+    async def export_parquet(self, path: str | Path) -> int:
+        """Write the rows of a `scan` to a Parquet file, in bounded memory.
+
+        The file has the columns ``id``, int64, and ``weights``, a list of ``dim`` float32 values. It
+        has no optimizer state. If the export fails, ``path`` is unchanged.
+
+        Args:
+            path: A file on this machine. If it exists, it is replaced once the new one is complete.
+
+        Returns:
+            The number of rows written.
+
+        Raises:
+            UserError: ``path`` is not a file in a writable directory.
+            NotReady: The disk is full.
+            RequestFailed, UnknownTable: As in `scan`.
+        """
+        from paramserver.client import parquet  # importing pyarrow is slow
+
+        return await parquet.write_batches(Path(path), self.dim, self.scan())
+
+    async def import_parquet(
+        self, path: str | Path, *, id_column: str = "id", weights_column: str = "weights"
+    ) -> int:
+        """Read rows from Parquet and `set` them, in bounded memory. The table keeps its other rows.
+
+        All data is checked before the first row is set. The rows are then set in batches of up to 8
+        MiB, each of which is one update. If that is interrupted, import the data again. If an id
+        repeats, its last weights count.
+
+        Args:
+            path: A file on this machine, or a directory of files, which are read in order of name.
+            id_column: A column of integers.
+            weights_column: A column of lists of ``dim`` floats, which are rounded to float32.
+
+        Returns:
+            The number of rows read, including those whose id repeats.
+
+        Raises:
+            UserError: The data is unreadable, or has a wrong type or length, a null, NaN or infinity;
+                the table uses BSP; or the first rows would expire during the import. Nothing was set.
+            ShardFull, RequestFailed: Only some of the rows were set.
+        """
+        from paramserver.client import parquet  # importing pyarrow is slow
+
+        self._require_no_steps()
+        source = parquet.RowSource(Path(path), self.dim, id_column, weights_column)
+        batches, expire_after = await source.check(), self.spec.expire_after
+        if expire_after is not None and batches > expire_after:
+            raise UserError(
+                f"importing {path} takes {batches} updates, so its first rows would expire meanwhile: "
+                f"table {self.name!r} needs a higher expire_after than {expire_after}"
+            )
+        try:
+            return await source.read_into(self.set)
+        except ShardFull as error:  # its ids are those of only one batch
+            raise ShardFull(f"only a part of {path} was imported: {error.text}") from None
+
     async def checkpoint(self) -> None:
         """Save the rows with their optimizer state and counters; see `TableClient.checkpoint`."""
         await self._table.checkpoint()
 
-    def _gradients(self, ids: object, gradients: object) -> RowBlock:
-        array, values = as_ids(self.name, ids), as_array(self.name, "", gradients)
+    def _require_no_steps(self) -> None:
+        if self._table.router.entry.spec.consistency == "bsp":
+            raise UserError(
+                f"table {self.name!r} uses BSP, so only its steps change its rows: to set or delete "
+                "rows, create the table without microbatches"
+            )
+
+    def _flatten(self, ids: object, rows: object, noun: str) -> tuple[Ids, Floats]:
+        """Return ids as int64 [n], and their rows as float32 [n, dim]; errors call these ``noun``."""
+        array, values = as_ids(self.name, ids), as_array(self.name, "", rows)
         if values.shape != (*array.shape, self.dim) and (array.size or values.size):
             raise UserError(
-                f"table {self.name!r} expects gradients of shape {[*array.shape, self.dim]} for ids of "
+                f"table {self.name!r} expects {noun} of shape {[*array.shape, self.dim]} for ids of "
                 f"shape {[*array.shape]}, not {[*values.shape]}"
             )
         with np.errstate(over="ignore"):
-            values = values.astype(np.float32, copy=False).reshape(-1, self.dim)
+            return array.reshape(-1), values.astype(np.float32, copy=False).reshape(-1, self.dim)
+
+    def _gradients(self, ids: object, gradients: object) -> RowBlock:
+        array, values = self._flatten(ids, gradients, "gradients")
         last = self._last_pull
         if last is not None and len(last[1]) == array.size and last[0] == array.tobytes():
             block = RowBlock(last[1], np.empty(values.shape, np.float32))
             put_rows(block.values, last[2], values)
         else:
-            block = coalesce(array.reshape(-1), values)
+            block = coalesce(array, values)
         if not is_finite(block.values.reshape(-1)):
             first = ids_of(block.keys[~np.isfinite(block.values).all(axis=1)]).min()
             raise NonFinite(

@@ -11,7 +11,7 @@ import contextlib
 import os
 import threading
 import weakref
-from collections.abc import Coroutine, Mapping
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
@@ -20,11 +20,17 @@ from typing import Any, Generic, TypeVar
 from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
 from paramserver.client.results import PushResult
-from paramserver.client.sparse import SparseTableClient, as_ids
+from paramserver.client.sparse import DEFAULT_BATCH_SIZE, SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
 from paramserver.cluster import CLIENT_CLOSED_MESSAGE, ClusterMap
-from paramserver.config import DEFAULT_ROW_SLICES, Optimizer, SparseOptimizer, SparseOptimizerName
+from paramserver.config import (
+    DEFAULT_ROW_SLICES,
+    Ids,
+    Optimizer,
+    SparseOptimizer,
+    SparseOptimizerName,
+)
 from paramserver.errors import ClientClosed, DeadlineExceeded, UserError
 
 T = TypeVar("T")
@@ -332,6 +338,38 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
                 *on_host, step=step, microbatch=microbatch, examples=examples
             )
         )
+
+    def set(self, ids: object, weights: object) -> None:
+        """Give rows exactly these weights, of shape [*ids.shape, dim]; see `SparseTableClient.set`."""
+        on_host = as_ids(self.name, ids), as_array(self.name, "", weights)
+        self._client.call(self._table.set(*on_host))
+
+    def delete(self, ids: object) -> None:
+        """Delete the rows with the given ids; see `SparseTableClient.delete`."""
+        self._client.call(self._table.delete(as_ids(self.name, ids)))
+
+    def scan(self, *, batch_size: int = DEFAULT_BATCH_SIZE) -> Iterator[tuple[Ids, Floats]]:
+        """Iterate over all rows, as batches of ids and weights; see `SparseTableClient.scan`."""
+        return self._iterate(self._table.scan(batch_size=batch_size))
+
+    def export_parquet(self, path: str | Path) -> int:
+        """Write all rows to a file, and return their number; see `SparseTableClient.export_parquet`."""
+        return self._client.call(self._table.export_parquet(path))
+
+    def import_parquet(
+        self, path: str | Path, *, id_column: str = "id", weights_column: str = "weights"
+    ) -> int:
+        """Set the rows of a file, and return their number; see `SparseTableClient.import_parquet`."""
+        return self._client.call(
+            self._table.import_parquet(path, id_column=id_column, weights_column=weights_column)
+        )
+
+    def _iterate(self, batches: AsyncIterator[T]) -> Iterator[T]:
+        async def next_batch() -> T | None:
+            return await anext(batches, None)
+
+        while (batch := self._client.call(next_batch())) is not None:
+            yield batch
 
 
 class SyncClient:

@@ -308,6 +308,7 @@ class TableClient:
         scale: float = 1.0,
         learning_rate: float | None = None,
         rows: Rows = (),
+        sets_rows: bool = False,
         computed_from: Sequence[int] | None = None,
         timeout: float | None = None,
         slices: Sequence[int] | None = None,
@@ -323,6 +324,7 @@ class TableClient:
             scale: See `push`.
             learning_rate: See `push`.
             rows: The finite gradients of the sparse tables, if the table has any.
+            sets_rows: True if ``rows`` are new weights, or NaN to delete a row.
             computed_from: The version of each slice in the weights that the gradient is based on,
                 for measuring staleness. Defaults to those of the last `pull`.
             timeout: Seconds for which failed requests are retried; defaults to the client's timeout.
@@ -341,7 +343,16 @@ class TableClient:
         window = self._window
         sequence = await window.open()
         push = NumberedPush(
-            self.me, window, sequence, values, versions, scale, learning_rate, payload, rules
+            self.me,
+            window,
+            sequence,
+            values,
+            versions,
+            scale,
+            learning_rate,
+            payload,
+            rules,
+            sets_rows,
         )
         deadline = Deadline(timeout or self.router.timeout, lambda: window.progressed_at)
         try:

@@ -13,13 +13,13 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from paramserver.base import PeerId
-from paramserver.config import MAX_SPARSE_TABLES, RateValue
+from paramserver.config import KEY_BYTES, MAX_SPARSE_TABLES, RateValue, RowsSpec
 from paramserver.rpc import MAX_NAME, Count, RequestMessage, Seconds, message
 
 FLOAT32_MAX = 3.4028234663852886e38
 MAX_PULL_BYTES = 32 << 20
 """The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
-MAX_LISTED_KEYS = 1 << 17
+MAX_LISTED_ROWS = 1 << 17
 MAX_HOLD_SECONDS = 3600.0
 
 Key = Annotated[int, Field(ge=0, lt=1 << 64)]
@@ -205,31 +205,40 @@ class ReleaseStep(RequestMessage[HeldSteps]):
     reader: Name
 
 
+def max_listed_rows(spec: RowsSpec) -> int:
+    """Return the highest `ListRows.limit` for a sparse table, which bounds the work of one request."""
+    return min(MAX_PULL_BYTES // 2 // (KEY_BYTES + 4 * spec.width), MAX_LISTED_ROWS)
+
+
 @message(83)
 class ListedRows:
-    """Reply to `ListRows`. Body: ``count`` ascending keys, padded to `MAX_LISTED_KEYS`.
+    """Reply to `ListRows`. Body: a block of ``count`` keys and weights, padded to the ``limit``.
 
     Attributes:
         next: The ``start`` of the next request; None if the slice has no further rows.
+        stored: The approximate number of rows in the whole slice, for choosing the next ``limit``.
     """
 
     version: SliceVersion
-    count: Annotated[int, Field(ge=0, le=MAX_LISTED_KEYS)]
+    count: Count
     next: Key | None
+    stored: Count
 
 
 @message(82)
 class ListRows(RequestMessage[ListedRows]):
-    """Request the keys from ``start`` on that have a row in one slice, at the start of ``step``.
+    """Request up to ``limit`` rows of one slice, by ascending key from ``start`` on.
 
-    ``store`` is the position of the sparse table in `TableSpec.sparse_tables`.
+    ``store`` is the position of the sparse table in `TableSpec.sparse_tables`. The rows are those at
+    the start of BSP step ``step``, or the newest committed ones if ``step`` is None.
     """
 
     table: str
     slices: Annotated[list[SliceRef], Field(min_length=1, max_length=1)]
     store: Count
-    step: Count
+    step: Count | None
     start: Key
+    limit: Annotated[int, Field(gt=0, le=MAX_LISTED_ROWS)]
 
 
 @message(71)
@@ -265,6 +274,8 @@ class Push(RequestMessage[PushReply]):
             elements' rate if the table has any.
         rows: The number of rows in the body, for each sparse table.
         encoded: True if the gradient is compressed with the table's codec.
+        sets_rows: True if the rows in the body are new weights, not gradients. A row that is all NaN
+            then deletes its key. The table must have no dense weights.
     """
 
     table: str
@@ -278,6 +289,7 @@ class Push(RequestMessage[PushReply]):
     learning_rate: RateValue | None = None
     rows: RowCounts = ()
     encoded: bool = False
+    sets_rows: bool = False
 
 
 @message(76)

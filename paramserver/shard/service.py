@@ -409,6 +409,8 @@ class Shard:
         slices: Sequence[Slice],
         counts: Sequence[Sequence[int]],
         decoded: Floats | None,
+        *,
+        sets_rows: bool = False,
     ) -> tuple[Floats, list[list[Rows]]]:
         """Parse the body of a push into its dense gradient values and its row gradients.
 
@@ -423,7 +425,9 @@ class Shard:
         )
         if len(body) < size or (len(body) > size and not has_rows):
             raise BadMessage(f"the body has {len(body)} bytes, expected {size}")
-        rows = row_requests.parse_push(table, slices, counts, body[size:]) if has_rows else []
+        rows = []
+        if has_rows:
+            rows = row_requests.parse_push(table, slices, counts, body[size:], sets_rows=sets_rows)
         return np.frombuffer(body[:size], np.float32) if decoded is None else decoded, rows
 
     def _after_decoding(
@@ -446,7 +450,11 @@ class Shard:
         message = request.message
         table = self._table(request, message.table)
         slices = self._store.find(table, message.slices)
-        gradient, rows = self._pushed(request, table, slices, [message.rows], decoded)
+        if message.sets_rows and table.spec.size:
+            raise BadMessage(f"table {table.name!r} has dense weights, so its rows cannot be set")
+        gradient, rows = self._pushed(
+            request, table, slices, [message.rows], decoded, sets_rows=message.sets_rows
+        )
         if table.update_limit is not None:
             table.raise_if_paused(min(slice_.n for slice_ in slices))
         runner = self._applier.inline_runner(table, gradient.size) if len(slices) == 1 else None

@@ -161,7 +161,9 @@ class SequencedPush(Work):
         if self._rows:
             gradients = [(s, self._rows[s], self._message.scale) for s in self.new]
             rate = self._message.learning_rate
-            self._row_update, ops = plan_rows(self.table, gradients, rate, may_refuse=True)
+            self._row_update, ops = plan_rows(
+                self.table, gradients, rate, may_refuse=True, sets_rows=self._message.sets_rows
+            )
         outputs = [self.table.buffers.empty(slice_.size) for slice_ in self.new]
         self._changes = [
             Change(
@@ -180,7 +182,8 @@ class SequencedPush(Work):
         """Publish the new weights, and record the push as applied along with its staleness."""
         table = self.table
         pulled = {ref.slice: ref.n for ref in self._message.slices}
-        self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_ in self.new]
+        if not self._message.sets_rows:  # only a gradient can be stale
+            self.staleness = [max(slice_.n - pulled[slice_.index], 0) for slice_ in self.new]
         for staleness in self.staleness:
             table.staleness.add(staleness)
         table.applied += 1

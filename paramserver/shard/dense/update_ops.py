@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from paramserver.base import Doubles, Floats
 from paramserver.errors import OutOfMemory
 from paramserver.shard.jobs import CheckBounded, Clamp, Copy, Op, SlowCall, SumSquares, Updates
-from paramserver.shard.rows.update import RowGradients, RowSums, RowUpdate
+from paramserver.shard.rows.update import RowAssignment, RowGradients, RowSums, RowUpdate
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import SUBTRACT, ShardTable
 from paramserver_kernels.engine.magnitude import BOUND
@@ -138,6 +138,7 @@ def plan_rows(
     learning_rate: float | None,
     *,
     may_refuse: bool,
+    sets_rows: bool = False,
 ) -> tuple[RowUpdate, list[Op]]:
     """Compute the next update of the slices' rows, or leave that to the job if the update is large.
 
@@ -147,6 +148,7 @@ def plan_rows(
         learning_rate: The rate that the push asks for. It applies to the rows only if the table has
             no dense weights.
         may_refuse: False if the shard must take new rows even when it is full.
+        sets_rows: True if ``gradients`` hold new weights instead; see `RowAssignment`.
 
     Returns:
         The update, and the operations that have to precede the update of the dense weights.
@@ -155,7 +157,8 @@ def plan_rows(
         NotFinite, OutOfMemory, ShardFull: Nothing was changed. The operations may raise these too.
     """
     own = [RowGradients(s.rows, rows, scale) for s, rows, scale in gradients if s.rows is not None]
-    update = RowUpdate(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
+    kind = RowAssignment if sets_rows else RowUpdate
+    update = kind(own, len(table.bounds) - 1, None if table.spec.size else learning_rate)
     memory = table.memory.frozen() if update.is_large else table.memory
 
     def compute() -> None:

@@ -6,7 +6,7 @@ from paramserver.base import Floats
 from paramserver.config import Keys, RowBlock, Rows, TableSpec
 from paramserver.errors import NonFinite
 from paramserver.shard.rows.partition import RowMemory, RowPartition
-from paramserver.shard.rows.update import RowGradients, RowUpdate, list_keys, read_rows
+from paramserver.shard.rows.update import RowGradients, RowUpdate, read_page, read_rows
 from paramserver_kernels.errors import NotFinite
 
 
@@ -37,5 +37,4 @@ class LocalRows:
 
     def all_rows(self, step: int, table: int) -> RowBlock:
         """Return a copy of a sparse table's keys and weights."""
-        keys, _ = list_keys(self._partition, table, step, 0, 1 << 62)
-        return RowBlock(keys, self.pull_rows(step, table, keys, False))
+        return read_page(self._partition, table, step, 0, 1 << 62)[0]

@@ -6,17 +6,17 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paramserver.config import KEY_BYTES, Rows, read_blocks
+from paramserver.config import KEY_BYTES, RowBlock, Rows, read_blocks
 from paramserver.errors import BadMessage, NonFinite, Rejected, StepNotOpen
 from paramserver.shard.messages import (
-    MAX_LISTED_KEYS,
     MAX_PULL_BYTES,
     ListedRows,
     ListRows,
     PullRows,
     SliceVersion,
+    max_listed_rows,
 )
-from paramserver.shard.rows.update import list_keys, read_rows, split_rows
+from paramserver.shard.rows.update import read_page, read_rows, split_rows
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.engine.magnitude import is_finite
@@ -31,7 +31,12 @@ def _dims(table: ShardTable, counts: Sequence[int]) -> list[int]:
 
 
 def parse_push(
-    table: ShardTable, slices: Sequence[Slice], counts: Sequence[Sequence[int]], body: memoryview
+    table: ShardTable,
+    slices: Sequence[Slice],
+    counts: Sequence[Sequence[int]],
+    body: memoryview,
+    *,
+    sets_rows: bool = False,
 ) -> list[list[Rows]]:
     """Return a copy of the rows of each gradient in a push, divided among the slices.
 
@@ -40,6 +45,7 @@ def parse_push(
         slices: The request's slices.
         counts: For each gradient in the push, its number of rows in each sparse table.
         body: The part of the request's body that follows the dense gradients.
+        sets_rows: See `Push`.
 
     Raises:
         BadMessage, Rejected: The body or ``counts`` do not match the table and the slices.
@@ -47,9 +53,12 @@ def parse_push(
     """
     shapes = [shape for own in counts for shape in zip(own, _dims(table, own), strict=True)]
     blocks, tables = read_blocks(body, shapes), len(table.spec.rows)
-    if not all(is_finite(block.values.reshape(-1)) for block in blocks):
+    checked = [block.values for block in blocks]
+    if sets_rows:
+        checked = [values[~np.isnan(values).all(axis=1)] for values in checked]
+    if not all(is_finite(values.reshape(-1)) for values in checked):
         table.rejected += 1
-        raise NonFinite(f"a row's gradient for table {table.name!r} contains NaN or infinity")
+        raise NonFinite(f"a row pushed to table {table.name!r} contains NaN or infinity")
     indices, total = [slice_.index for slice_ in slices], len(table.bounds) - 1
     return [
         split_rows(blocks[at : at + tables], indices, total) for at in range(0, len(blocks), tables)
@@ -112,12 +121,17 @@ def pull(
 
 
 def list_rows(message: ListRows, slice_: Slice) -> tuple[ListedRows, list[memoryview]]:
-    """Answer a `ListRows`, or raise `Rejected` if the slice has no such sparse table."""
+    """Answer a `ListRows`, or raise `Rejected` if it does not match the table."""
     if (rows := slice_.rows) is None or message.store >= len(rows.tables):
         raise Rejected(f"table {message.table!r} has no sparse table number {message.store}")
     version = slice_.version(message.step, uncommitted=False)
-    limit = min(MAX_PULL_BYTES // rows.stores[message.store].row_bytes, MAX_LISTED_KEYS)
-    keys, following = list_keys(rows, message.store, version.n, message.start, limit)
+    if message.limit > (most := max_listed_rows(rows.tables[message.store])):
+        raise Rejected(f"table {message.table!r} lists at most {most} rows at a time")
+    (keys, weights), following = read_page(
+        rows, message.store, version.n, message.start, message.limit
+    )
     found = SliceVersion(slice_.chain_version, version.n, version.step)
-    body = np.pad(keys, (0, MAX_LISTED_KEYS - len(keys)))
-    return ListedRows(found, len(keys), following), [body.data.cast("B")]
+    # The transport needs to know the size of a reply in advance.
+    padding = 0, message.limit - len(keys)
+    body = RowBlock(np.pad(keys, padding), np.pad(weights, (padding, (0, 0))))
+    return ListedRows(found, len(keys), following, rows.counts[message.store]), body.buffers()

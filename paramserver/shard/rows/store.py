@@ -32,6 +32,8 @@ MIN_HUGE_PAGES_BYTES = 4 << 20
 HUGE_PAGE_BYTES = 2 << 20
 MAX_UNUSED = 1 / 8
 """The fraction of slots that deleted rows may leave empty before new rows start to reuse them."""
+SEARCH_SLOTS = 1 << 16
+"""The number of slots that `RowStore.lowest_keys` examines at a time, which fit in a core's cache."""
 MAX_REMEMBERED_KEYS = 1 << 16
 """The maximum number of keys for which a store caches its last lookup.
 
@@ -136,6 +138,24 @@ class RowStore:
     def keys(self) -> Keys:
         """Return the distinct keys of the slots from 1 on, which may include those of deleted rows."""
         return self._keys.array[1 : self._end].copy()
+
+    def lowest_keys(self, start: int, count: int) -> Keys:
+        """Return, unsorted, at least the ``count`` lowest keys from ``start`` on that have a record.
+
+        The store has no order, so this method passes over all keys, but it copies only a few.
+        """
+        found, size = [np.empty(0, np.uint64)], 0
+        low, high = np.uint64(start), ~np.uint64(0)
+        for first in range(1, self._end, SEARCH_SLOTS):
+            keys = self._keys.array[first : min(first + SEARCH_SLOTS, self._end)]
+            slots = np.flatnonzero((keys >= low) & (keys <= high)) + first
+            slots = slots[~is_absent(self._records.array[slots, :1])]
+            found.append(self._keys.array.take(slots))
+            size += len(slots)
+            if size > 2 * count:
+                lowest = np.partition(np.concatenate(found), count - 1)[:count]
+                found, size, high = [lowest], count, lowest[-1]
+        return np.concatenate(found)
 
     def reserve(self, count: int) -> None:
         """Allocate room for ``count`` new keys, so that the `write` that adds them cannot fail.

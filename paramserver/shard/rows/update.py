@@ -7,7 +7,7 @@ together, because NumPy's overhead per call would otherwise dominate.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -25,8 +25,9 @@ from paramserver.config import (
     slice_offsets,
 )
 from paramserver.errors import BadMessage
+from paramserver.shard.rows.changes import sort_distinct
 from paramserver.shard.rows.index import MISSING, Slots
-from paramserver.shard.rows.optimizers import new_records, optimize
+from paramserver.shard.rows.optimizers import new_records, optimize, warm_records
 from paramserver.shard.rows.partition import RowPartition, ages, fits_one_turn, lacks_row, stamp
 from paramserver.shard.rows.store import Mask, RowStore, is_absent
 from paramserver_kernels.engine.magnitude import is_finite
@@ -91,21 +92,27 @@ def read_rows(
     return weights, len(new) * store.row_bytes
 
 
-def list_keys(
+def read_page(
     partition: RowPartition, table: int, n: int, start: int, limit: int
-) -> tuple[Keys, int | None]:
+) -> tuple[RowBlock, int | None]:
     """Examine a sparse table's first ``limit`` keys from ``start`` on, at update count ``n``.
 
-    Returns those that have a row, in ascending order, and the next key if there is one.
+    Returns:
+        The keys that have a row with their weights, and the next key to examine if there is one.
     """
     partition.flush()
-    keys, following = partition.stores[table].keys(), None
-    keys = keys[keys >= np.uint64(start)]
-    if len(keys) > limit:
-        keys.partition(limit)
-        keys, following = keys[:limit], int(keys[limit])
-    keys = np.unique(keys)
-    return keys[~lacks_row(partition.tables[table], partition.read(table, keys, n), n)], following
+    candidates = [partition.stores[table].lowest_keys(start, limit + 1)]
+    # A row that a later update has deleted is only in that update's undo log.
+    for update in islice(reversed(partition.log), partition.n - n):
+        changed = update.before[table].keys
+        first = int(changed.searchsorted(np.uint64(start)))
+        candidates.append(changed[first : first + limit + 1])
+    keys = sort_distinct(np.concatenate(candidates))
+    following = int(keys[limit]) if len(keys) > limit else None
+    keys, spec = keys[:limit], partition.tables[table]
+    records = partition.read(table, keys, n)
+    present = ~lacks_row(spec, records, n)
+    return RowBlock(keys[present], records[present, : spec.dim]), following
 
 
 def missing_bytes(partition: RowPartition, rows: Rows) -> int:
@@ -294,6 +301,47 @@ class RowUpdate:
                 partition.defer(after)
             else:
                 partition.apply(after, [(write.slots, write.before) for write in ordered])
+
+
+class RowAssignment(RowUpdate):
+    """An update whose blocks hold new weights instead of gradients. Weights of NaN delete their row.
+
+    Nothing remains of a key's past: a row that is set has the optimizer state and the age of a new row,
+    and the key's admission counter is deleted.
+    """
+
+    def _plan(
+        self,
+        spec: RowsSpec,
+        index: int,
+        counters: int,
+        blocks: Sequence[tuple[RowPartition, RowBlock]],
+        n: int,
+        scale: float,
+    ) -> None:
+        for partition, block in blocks:
+            store, deleted = partition.stores[index], is_absent(block.values)
+            with np.errstate(all="ignore"):
+                records = warm_records(spec, block)
+            if spec.expire_after is not None:
+                stamp(records, n + 1)
+            if not is_finite(records[~deleted].reshape(-1)):
+                raise NotFinite(f"the {spec.optimizer.name} state of a row would be infinite")
+            records[deleted] = np.nan
+            write = self._writes[partition][index] = _replacing(store, block.keys, records)
+            self.new_bytes += store.row_bytes * int(np.count_nonzero(is_absent(write.before)))
+            if spec.admit_after > 1:
+                store = partition.stores[counters]
+                cleared = np.full((len(block.keys), store.width), np.nan, np.float32)
+                self._writes[partition][counters] = _replacing(store, block.keys, cleared)
+
+
+def _replacing(store: RowStore, keys: Keys, records: Floats) -> _Write:
+    """Plan a write of ``records``, without the deletions of keys that have no record."""
+    slots = store.find(keys)
+    write = _Write(RowBlock(keys, records), slots, store.take(slots))
+    needless = is_absent(records) & is_absent(write.before)
+    return _select(write, ~needless) if needless.any() else write
 
 
 def _select(write: _Write, which: Mask | Slots) -> _Write:

@@ -17,10 +17,10 @@ from typing import TypeVar
 import numpy as np
 
 from paramserver.base import Backoff, Floats, Span
-from paramserver.client import GroupCall, PartialSum, StepPush, TableClient
+from paramserver.client import PartialSum, RowCursor, StepPush, TableClient
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import TryAgain
-from paramserver.shard.messages import MAX_LISTED_KEYS, ListRows, SliceVersion
+from paramserver.shard.messages import SliceVersion
 from paramserver.training.context import run_router
 from paramserver.training.replica.session import Session
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
@@ -63,23 +63,13 @@ class ReplicaRows:
 
     async def all_rows(self, step: int, table: int) -> RowBlock:
         """Return all keys and weights of a sparse table at the start of ``step``."""
-        router, pages = self._client.router, list[Keys]()
-
-        async def list_page(start: int, call: GroupCall) -> int | None:
-            page = np.empty(MAX_LISTED_KEYS, np.uint64)
-            message = ListRows(router.table, call.group.refs, table, step, start)
-            reply = await call.request(message, into=[page.data.cast("B")])
-            self._require_step(step, [reply.version])
-            pages.append(page[: reply.count].copy())
-            return reply.next
-
-        for index in range(self._spec.slices):
-            start: int | None = 0
-            while start is not None:
-                send = partial(list_page, start)
-                (start,) = await self._retry(partial(router.send_to_all, send, slices=[index]))
-        keys = np.concatenate(pages)
-        return RowBlock(keys, await self.pull_rows(step, table, keys, False))
+        cursor, keys, weights = RowCursor(self._client.router, table, step), [], []
+        while not cursor.done:
+            page, version = await self._retry(cursor.next_page)
+            self._require_step(step, [version])
+            keys.append(page.keys)
+            weights.append(page.values)
+        return RowBlock(np.concatenate(keys), np.concatenate(weights))
 
     def _require_step(self, step: int, versions: Iterable[SliceVersion]) -> None:
         if any(version.step != step for version in versions):

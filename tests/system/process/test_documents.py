@@ -87,6 +87,7 @@ LINE = re.escape("weights [3.0, -2.0, 1.0]")
     ("document", "instances", "result"),
     [
         ("README.md", 2, LINE),
+        ("docs/how-to/rows.md", 1, re.escape("[7] [[0.5, 1.0]]")),
         pytest.param("docs/how-to/custom-task.md", 1, LINE, marks=pytest.mark.long),
         pytest.param(
             "docs/how-to/sparse-tables.md", 2, r"squared error 0\.0\d?", marks=pytest.mark.long
