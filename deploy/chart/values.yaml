@@ -5,6 +5,13 @@ image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Stop all shards and workers, and keep ZooKeeper and the Secret. Only what is in cluster.storage
+# survives. The image of a standing cluster can change only while it is stopped, because peers of two
+# releases may refuse each other; see docs/how-to/upgrade.md.
+stopped: false
+# An image that may replace the running one pod by pod, because it has the same version of paramserver.
+rollingImage: ""
+
 # A Secret with the keys `secret` and, if zookeeper.auth is true, `zookeeper-auth` (user:password).
 # If empty, one is generated and kept across upgrades. Tools that only render the chart, such as
 # `helm template` and Argo CD, cannot keep it: give them an existing one.

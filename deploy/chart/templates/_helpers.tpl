@@ -29,6 +29,8 @@ metadata:
   annotations:
     {{- if has (index . 1) (list "shard" "worker") }}
     checksum/config: {{ include "paramserver.environment" $ | sha256sum | quote }}
+    {{- /* An admission webhook may rewrite the container's own image. */}}
+    paramserver/image: {{ $.Values.image | quote }}
     {{- end }}
     {{- with $own.podAnnotations }}
     {{- toYaml . | nindent 4 }}
@@ -190,4 +192,17 @@ spec:
   selector:
     matchLabels:
       {{- include "paramserver.labels" . | nindent 6 }}
+{{- end }}
+
+{{/* Fails if peers of this image would meet peers of another, even ones that are still stopping. */}}
+{{- define "paramserver.refuseMixedImages" -}}
+{{- if and (not .Values.stopped) (ne .Values.image .Values.rollingImage) }}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items }}
+{{- $image := dig "annotations" "paramserver/image" $.Values.image .metadata }}
+{{- $isOurs := eq (dig "labels" "app.kubernetes.io/instance" "" .metadata) $.Release.Name }}
+{{- if and $isOurs (ne $image $.Values.image) (not (has .status.phase (list "Failed" "Succeeded"))) }}
+{{- fail (printf "pod %s still runs %s: upgrade with stopped=true and wait for the pods to end, or set rollingImage=%s if both images have the same version of paramserver" .metadata.name $image $.Values.image) }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- end }}

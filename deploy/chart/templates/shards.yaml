@@ -1,5 +1,6 @@
 {{- if not .Values.run.args }}
 {{- $shard := list . "shard" }}
+{{- include "paramserver.refuseMixedImages" . }}
 apiVersion: v1
 kind: Service
 {{ include "paramserver.metadata" $shard }}
@@ -10,13 +11,13 @@ spec:
   ports:
     - { name: status, port: 8080 }
 ---
-# In an upgrade, a StatefulSet lets each shard hand off its slices before it stops the next.
+# In a rollout, a StatefulSet lets each shard hand off its slices before it stops the next.
 apiVersion: apps/v1
 kind: StatefulSet
 {{ include "paramserver.metadata" $shard }}
 spec:
   serviceName: {{ .Release.Name }}-shard
-  replicas: {{ .Values.shards.replicas }}
+  replicas: {{ .Values.stopped | ternary 0 .Values.shards.replicas }}
   podManagementPolicy: Parallel
   selector:
     matchLabels:

@@ -12,9 +12,9 @@ apiVersion: apps/v1
 kind: Deployment
 {{ include "paramserver.metadata" $worker }}
 spec:
-  replicas: {{ $own.replicas }}
+  replicas: {{ .Values.stopped | ternary 0 $own.replicas }}
   strategy:
-    # No spare GPU is needed for an upgrade.
+    # No spare GPU is needed for a rollout.
     rollingUpdate: { maxUnavailable: 1 }
   selector:
     matchLabels:

@@ -242,6 +242,24 @@ def zookeeper_image(manager: Kubernetes, tmp_path: Path) -> str:
     return "zookeeper:test"
 
 
+NEXT_IMAGE = "paramserver:next"
+
+
+def upgrade(manager: Kubernetes, name: str, values: str, *options: str) -> None:
+    manager.tool(
+        "helm", "upgrade", name, CHART, "--reset-then-reuse-values", "--set", values, *options
+    )
+
+
+def stop_and_upgrade(manager: Kubernetes, name: str) -> None:
+    """Give a standing cluster another image, with the commands of docs/how-to/upgrade.md."""
+    manager.add_image(NEXT_IMAGE)
+    upgrade(manager, name, "stopped=true")
+    peers = f"app.kubernetes.io/instance={name},app.kubernetes.io/component in (shard,worker)"
+    manager.kubectl("wait", "pod", "--for=delete", "--timeout=10m", "--selector", peers)
+    upgrade(manager, name, f"stopped=false,image={NEXT_IMAGE}")
+
+
 @pytest.mark.parametrize("servers", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_standing_cluster_trains(manager: Kubernetes, zookeeper_image: str, servers: int) -> None:
     name = f"lab{servers}"
@@ -275,6 +293,12 @@ def test_standing_cluster_trains(manager: Kubernetes, zookeeper_image: str, serv
         secret = manager.get(f"secret/{name}-secret")["data"]
         manager.tool("helm", "upgrade", name, CHART, "--reuse-values", "--set=launcher.create=true")
         assert manager.get(f"secret/{name}-secret")["data"] == secret
+        with pytest.raises(AssertionError, match="stopped=true"):
+            upgrade(manager, name, f"image={NEXT_IMAGE}")
+        upgrade(manager, name, f"image={NEXT_IMAGE},rollingImage={NEXT_IMAGE}", "--dry-run=server")
+        if servers > 1:
+            stop_and_upgrade(manager, name)
+            wait_for(lambda: healthy() == [2, 1, servers], manager.describe, START_TIMEOUT)
         run = {"cluster": name, "args": ["digits", "--epochs", 3, "--json"]}
         with release(manager, "run", {"run": run}):
             result = wait_for_run(manager, "run")
