@@ -24,6 +24,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.config.access import (
+        CREDENTIAL_FORMAT,
         CREDENTIAL_NAME_PATTERN,
         AccessRole,
         ClientCredential,

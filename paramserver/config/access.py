@@ -19,8 +19,11 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from paramserver.base import StoredFormat
+
 AccessRole = Literal["reader", "writer"]
 
+CREDENTIAL_FORMAT = StoredFormat("paramserver-credential", version=1, oldest=1)
 CREDENTIAL_NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"
 
 
@@ -77,7 +80,7 @@ class ClientCredential(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
-    format: Literal["paramserver-credential/1"] = "paramserver-credential/1"
+    format: str
     cluster: str
     grant: Grant
     endorsements: tuple[Endorsement, ...] = Field(min_length=1, repr=False)

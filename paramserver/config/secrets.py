@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import json
 import os
 import re
 import secrets
@@ -11,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from paramserver.base import secret_file_name
-from paramserver.config.access import ClientCredential
+from paramserver.config.access import CREDENTIAL_FORMAT, ClientCredential
 from paramserver.config.address import is_loopback, parse_address
 from paramserver.config.keyring import (
     MIN_SECRET_BYTES,
@@ -103,14 +104,16 @@ def read_credential(path: Path) -> ClientCredential:
 
     Raises:
         ConfigurationError: The file is missing, invalid, or accessible to other users.
+        UnsupportedFormat: A newer release has issued it.
     """
     try:
-        return ClientCredential.model_validate_json(read_private_file(path, "credential_file"))
-    except ValueError:
+        content = read_private_file(path, "credential_file")
+        CREDENTIAL_FORMAT.check(json.loads(content)["format"], path)
+        return ClientCredential.model_validate_json(content)
+    except (ValueError, KeyError, TypeError, RecursionError):
         # The validation error would quote the file, which may be a secret.
         raise ConfigurationError(
-            f"credential_file: {path}: not a credential of this release; issue one with "
-            "`paramserver credential`"
+            f"credential_file: {path}: not a credential; issue one with `paramserver credential`"
         ) from None
 
 

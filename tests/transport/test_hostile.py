@@ -23,7 +23,7 @@ from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Request
 from paramserver.rpc.tcp.dial import connect
 from paramserver.rpc.tcp.server import Server
-from paramserver.rpc.wire.frames import PROTOCOL, Flags, Header, compute_checksum
+from paramserver.rpc.wire.frames import FRAME_VERSION, PROTOCOL, Flags, Header, compute_checksum
 from paramserver.rpc.wire.handshake import ClientHandshake, Identity
 from paramserver.rpc.wire.messages import Failure, Hello, Pong, Progress, Proof, Welcome
 from paramserver.rpc.wire.registry import encode
@@ -89,8 +89,8 @@ INVALID_HANDSHAKES = {
     "no map": framed(1, b"\xc0"),
     "no msgpack": framed(1, b"\xc1"),
     "bomb": framed(1, b"\xdd\0\0\x0f\xff" * 819 + b"\xc0"),
-    "newlines": frame(Hello("north", "a\nb", 1, "peer", bytes(16))),
-    "no nonce": frame(Hello("north", "a", 1, "peer", b"")),
+    "newlines": frame(Hello("north", "a\nb", 1, "peer", bytes(16), (PROTOCOL, PROTOCOL))),
+    "no nonce": frame(Hello("north", "a", 1, "peer", b"", (PROTOCOL, PROTOCOL))),
     "another version": of_version(HELLO, 2),
 }
 
@@ -276,9 +276,11 @@ async def test_cluster_mismatch_is_reported() -> None:
 
 @both_loops
 async def test_version_mismatch_is_reported_by_both_ends() -> None:
-    newer = of_version(frame(Welcome(5.0)), PROTOCOL + 1)
+    newer = of_version(frame(Welcome(5.0)), FRAME_VERSION + 1)
     async with raw_server(replies(lambda _: newer), handshake_first=False) as address:
-        with pytest.raises(VersionMismatch, match=f"{address}: .* speaks protocol {PROTOCOL + 1}"):
+        with pytest.raises(
+            VersionMismatch, match=f"{address}: .* frame version {FRAME_VERSION + 1}"
+        ):
             await connect(address, YOU, SECRET, timeout=5)
 
     theirs = f"this is {PROTOCOL - 1}"

@@ -18,19 +18,26 @@ Fingerprints = Annotated[
 
 @message(1)
 class Hello:
-    """The client's first message: its identity, its nonce, and the grant of its credential, if any."""
+    """The client's first message: its identity, its nonce, and the grant of its credential, if any.
+
+    ``protocols`` has the oldest and the newest protocol version that the client speaks.
+    """
 
     cluster: str
     name: str
     incarnation: int
     kind: str
     nonce: bytes
+    protocols: tuple[int, int]
     grant: Grant | None = None
 
 
 @message(2)
 class Challenge:
-    """The server's reply to `Hello`: its identity, its nonce, and its proof of the secret."""
+    """The server's reply to `Hello`: its identity, its nonce, and its proof of the secret.
+
+    ``protocol`` is the version that the server has chosen for this connection.
+    """
 
     cluster: str
     name: str
@@ -38,6 +45,7 @@ class Challenge:
     kind: str
     nonce: bytes
     proof: bytes
+    protocol: int
 
 
 @message(3)

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from paramserver.config import ClientCredential, Endorsement, Grant
+from paramserver.config import CREDENTIAL_FORMAT, ClientCredential, Endorsement, Grant
 
 # The secret does not expire, and a machine with a wrong clock must still be able to join.
 NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
@@ -60,6 +60,7 @@ def issue_credential(secrets: Sequence[bytes], cluster: str, grant: Grant) -> Cl
     key = Ed25519PrivateKey.generate()
     client_only = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
     return ClientCredential(
+        format=CREDENTIAL_FORMAT.tag,
         cluster=cluster,
         grant=grant,
         endorsements=tuple(

@@ -136,7 +136,7 @@ def test_duplicate_or_invalid_kind_is_rejected(kind: int) -> None:
 
 def test_wire_format_is_fields_in_order() -> None:
     # Whatever changes these bytes needs another `paramserver.rpc.wire.frames.PROTOCOL`.
-    assert encode(Hello("c", "n", 1, "peer", b"\0" * 16)) == (
+    assert encode(Hello("c", "n", 1, "peer", b"\0" * 16, (2, 3))) == (
         1,
-        b"\x96\xa1c\xa1n\x01\xa4peer\xc4\x10" + b"\0" * 16 + b"\xc0",
+        b"\x97\xa1c\xa1n\x01\xa4peer\xc4\x10" + b"\0" * 16 + b"\x92\x02\x03\xc0",
     )
