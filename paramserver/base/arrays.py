@@ -23,7 +23,7 @@ def aligned(count: int) -> Floats:
 
 
 def address_of(memory: memoryview) -> int:
-    """Return the address of writable ``memory`` that is not empty."""
+    """Return the memory address of the first byte of a buffer, which must be writable and not empty."""
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 

@@ -18,8 +18,10 @@ HAPPY_EYEBALLS_DELAY = 0.25
 """Seconds before a host's next address is tried in parallel (RFC 8305)."""
 DISCARD_PORT = 9
 ELSEWHERE = {socket.AF_INET: "198.51.100.1", socket.AF_INET6: "ff0e::db8:0:1"}
-"""Addresses that are reserved for documentation, and so stand for any other machine. The IPv6 one
-is a multicast address, to which every interface has a route.
+"""A stand-in for the address of another machine, by address family.
+
+It is used to ask the operating system which interface leads to the outside. Both addresses are reserved
+for documentation. The IPv6 one is a multicast address, to which every interface has a route.
 """
 
 

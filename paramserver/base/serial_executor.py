@@ -18,7 +18,9 @@ _THREADS = weakref.WeakSet[threading.Thread]()  # a thread may outlive its execu
 
 
 class SerialExecutor(Executor):
-    """Runs the calls of ``loop.run_in_executor`` in order, on a thread that starts with the first.
+    """A low-overhead executor for ``loop.run_in_executor`` that runs calls in order on one thread.
+
+    The thread starts when the first call is submitted.
 
     `ThreadPoolExecutor` gives each call a thread-safe future, which asyncio chains to one of its own.
     Their locks and callbacks cost more than the switch between the threads. Here the thread hands its

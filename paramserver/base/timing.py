@@ -38,7 +38,7 @@ from __future__ import annotations
 # Derived from D
 
 MIN_TIMEOUT = 0.001
-"""Minimum D in seconds; below it the periodic checks would busy-loop."""
+"""The lowest allowed `cluster.timeout` in seconds; below it the periodic checks would busy-loop."""
 HEARTBEATS_PER_TIMEOUT = 8
 """Number of heartbeats that a worker sends per `cluster.timeout`."""
 HEARTBEAT_TIMEOUT_FRACTION = 0.8
@@ -122,7 +122,9 @@ PREDECESSOR_POLL_FRACTION = 0.25
 REJOIN_GRACE = 3.0
 """Seconds beyond the session timeout that peers have to rejoin after a ZooKeeper outage."""
 HOLDER_RENEWAL_FRACTION = 1 / 6
-"""How often a shard renews its record in the storage, as a fraction of the recovery timeout."""
+"""How often a shard records in ``cluster.storage`` that it is still alive and holds tables, as a
+fraction of `cluster.recovery_timeout`.
+"""
 
 # Failure detection
 

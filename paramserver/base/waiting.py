@@ -88,13 +88,13 @@ class Notifier:
     def add_waiter(
         self, loop: asyncio.AbstractEventLoop, topic: str | None
     ) -> asyncio.Future[None]:
-        """Return a future that the next `notify` of ``topic`` resolves."""
+        """Return a future that is resolved the next time that `notify` is called for ``topic``."""
         waiter: asyncio.Future[None] = loop.create_future()
         self._waiters[waiter] = topic
         return waiter
 
     def remove_waiter(self, waiter: asyncio.Future[None]) -> None:
-        """Forget a future of `add_waiter`, whether or not it has been resolved."""
+        """Unregister a future that `add_waiter` returned, whether or not it has been resolved."""
         self._waiters.pop(waiter, None)
 
     async def until(
