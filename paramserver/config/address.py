@@ -86,16 +86,17 @@ def is_loopback(host: str) -> bool:
 
 
 def tunneled_host(machine: str) -> str:
-    """Return the host that a worker advertises if its only way to the cluster is a tunnel.
+    """Return the placeholder host name for a worker that reaches the cluster only through a tunnel.
 
-    Its loopback address would pass for one of the driver's machine. Instead it advertises a name that
-    is made from that of its own ``machine``, and to which nobody tries to connect.
+    If the worker advertised its loopback address, other peers would assume that it runs on the driver's
+    machine. The placeholder is derived from the name of its own ``machine``, and no peer tries to
+    connect to it.
     """
     return re.sub("[^A-Za-z0-9-]", "-", machine)[:63] + _TUNNELED
 
 
 def is_tunneled(host: str) -> bool:
-    """Return True if ``host`` is a result of `tunneled_host`."""
+    """Return True if ``host`` is the placeholder of a worker behind a tunnel; see `tunneled_host`."""
     return host.endswith(_TUNNELED)
 
 

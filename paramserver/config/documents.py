@@ -121,7 +121,7 @@ def dotted(key: Key) -> str:
 
 
 def split_key(key: str) -> Key:
-    """Return the key path that `dotted` formats as ``key``."""
+    """Parse a dotted key such as ``model.layers.2.units`` into a key path; the inverse of `dotted`."""
     return tuple(int(part) if part.isdecimal() else part for part in key.split("."))
 
 

@@ -35,7 +35,7 @@ RELOAD_INTERVAL = 1.0
 
 
 class Keyring:
-    """The secrets that a process holds, and the file from which it updates them.
+    """The cluster secrets that a process accepts, reloaded from their file so they can be rotated.
 
     Args:
         path: The secret file.
@@ -85,7 +85,7 @@ class Keyring:
             self.replace(secrets)
 
     def replace(self, secrets: tuple[bytes, ...]) -> None:
-        """Hold ``secrets``, which were read from the file, from now on."""
+        """Switch to ``secrets``, just read from the file, and notify the watchers if they changed."""
         with self._lock:
             changed, self.secrets, self.problem = secrets != self.secrets, secrets, ""
             watchers = list(self._watchers.values())
@@ -127,7 +127,10 @@ class Keyring:
 
 
 ClusterSecret: TypeAlias = bytes | Keyring | ClientCredential
-"""A keyring, or one secret that never changes, such as a run generates. Empty bytes mean no secret.
+"""The secret with which a process authenticates itself to its cluster.
+
+It is either a `Keyring`, which follows a file, or fixed bytes, such as the secret that a run generates
+for its own peers. Empty bytes mean that the cluster has no secret.
 
 A client may hold a credential instead, whose keys then take the place of the secrets.
 """
@@ -141,9 +144,9 @@ def accepted_secrets(secret: ClusterSecret) -> tuple[bytes, ...]:
 
 
 def fingerprint(secret: bytes) -> str:
-    """Return eight hexadecimal digits that tell secrets apart.
+    """Return a hash of eight hexadecimal digits that identifies a secret in logs and diagnostics.
 
-    They let one test guesses of the secret, but no better than a handshake does.
+    An attacker can test guesses of the secret against the hash, but a handshake already allows that.
     """
     return hmac.digest(secret, b"paramserver fingerprint", "sha256").hex()[:8]
 

@@ -109,7 +109,7 @@ class ConfigLayers:
             self._sources[inner] = source._replace(error_prefix=f"{source.error_prefix}{below}")
 
     def replaced_options(self) -> Iterator[tuple[Key, object, object]]:
-        """Yield the key, the value and its replacement for each option that another one replaced.
+        """Yield (key, ignored value, used value) for each option that another option overrode.
 
         An option that only adds to a section, as ``train.learning_rate.steps=9`` does to
         ``train.learning_rate={kind="cosine"}``, replaces nothing.
@@ -197,7 +197,10 @@ def merge_flags(flags: Iterable[tuple[str, object]]) -> dict[str, object]:
 
 
 def without_sets(words: Sequence[str], keys: Collection[str]) -> list[str]:
-    """Return command-line arguments without their ``--set`` of ``keys``, so that these can be set."""
+    """Return the command-line arguments ``words`` without any ``--set KEY=VALUE`` for ``keys``.
+
+    Call this before appending new values for those keys, so that no key is given twice.
+    """
     found = {
         index
         for index, word in enumerate(words[1:])

@@ -143,10 +143,11 @@ def write_credential(path: Path, credential: ClientCredential) -> None:
 
 
 def read_status_tokens(status: StatusConfig, secret: ClusterSecret) -> StatusTokens:
-    """Return a function that lists the tokens that status pages accept now, the one to print first.
+    """Return a function that lists the access tokens that the status page currently accepts.
 
-    That is the token in ``status.token_file``, or else one for each accepted secret, if there are any.
-    A token does not reveal its secret, so it grants nothing but reading status pages.
+    If ``status.token_file`` is set, its token is the only one. Otherwise one token is derived from each
+    accepted secret. The first token in the list is the one to show to the user. A token does not reveal
+    its secret, so it grants nothing but reading status pages.
 
     Raises:
         ConfigurationError: The file is missing, invalid, or accessible to other users.

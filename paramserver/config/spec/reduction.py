@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def subtrees(span: Span, microbatches: int) -> list[Span]:
-    """Return the fewest subtrees that cover ``span``, in order.
+    """Split a range of microbatches into the fewest subtrees of the reduction tree, in order.
 
     Args:
         span: A range of microbatch indices.
@@ -77,7 +77,7 @@ class SumTree(Generic[T]):
         self._stops: dict[int, int] = {}
 
     def covers(self, subtree: Span) -> bool:
-        """Return True if all microbatches of a subtree have arrived."""
+        """Return True if a stored sum already includes all microbatches of ``subtree``."""
         start = subtree.start
         while self._stops.get(start, 0) < subtree.stop:
             if not start:
@@ -86,7 +86,10 @@ class SumTree(Generic[T]):
         return True
 
     def remove_within(self, subtree: Span) -> list[T]:
-        """Remove and return the sums of the parts of a subtree that is not covered."""
+        """Remove and return the stored sums that lie inside ``subtree``.
+
+        Call this before `add`, when `covers` is False, so that no microbatch is counted twice.
+        """
         removed, inside = [], range(subtree.start, subtree.stop)
         for start in inside if len(inside) < len(self.sums) else [*self.sums]:
             if start in inside and start in self.sums:

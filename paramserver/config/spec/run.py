@@ -57,7 +57,7 @@ class WorkerScope(NamedTuple):
 
 
 MAX_WEIGHT = 1e30
-"""The largest weight of a microbatch."""
+"""The largest weight, such as a number of tokens, that a microbatch may have in a weighted mean."""
 MAX_METRICS = 16
 MetricName = Annotated[str, Field(max_length=40, pattern=r"^[A-Za-z][A-Za-z0-9_./-]*$")]
 METRIC_MODES = {"loss": "min", "accuracy": "max"}

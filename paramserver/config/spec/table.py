@@ -279,7 +279,10 @@ class TableSpec(FrozenModel):
 
     @property
     def has_dense_steps(self) -> bool:
-        """True if the table has BSP steps that consist of nothing but an optimizer's dense update."""
+        """True for a BSP table that has no sparse tables and is updated by the shards' optimizer.
+
+        Only such tables use staging, bursts and the replay of steps.
+        """
         return self.consistency == "bsp" and self.combine == "update" and not self.rows
 
     @property
