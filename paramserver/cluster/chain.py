@@ -329,7 +329,10 @@ class Replica(Generic[C]):
 
     @property
     def is_in_rounds(self) -> bool:
-        """True if the next replica has its snapshot, but commits do not wait for it yet."""
+        """True if the joining successor has its snapshot and is now receiving the later changes.
+
+        During this stage of catching up, changes are committed without waiting for the successor.
+        """
         return self._match_index is not None and not self._needs_acks
 
     @property
@@ -384,17 +387,28 @@ class Replica(Generic[C]):
         return not self._needs_acks or now - self._lease_start <= READ_LEASE_DURATION
 
     def can_confirm(self, chain_version: int) -> bool:
-        """Return True if this replica is at ``chain_version``, and no handoff awaits its snapshot."""
+        """Return True if this replica can agree to renew the primary's lease at ``chain_version``.
+
+        It can if it has the same chain version, unless a handoff is under way and the successor has not
+        acknowledged its snapshot yet.
+        """
         awaits_snapshot = self._needs_acks and self._match_index is None
         return self.position.chain_version == chain_version and not awaits_snapshot
 
     @property
     def confirmer(self) -> PeerId | None:
-        """The successor, if a read lease needs its confirmation too."""
+        """The next replica that must agree to a renewal of the primary's lease.
+
+        It is None at the tail, and if commits do not wait for the successor yet.
+        """
         return self.position.successor if self._needs_acks else None
 
     def renew_lease(self, chain_version: int, asked: float) -> None:
-        """Record that the chain has confirmed ``chain_version``, in a request sent at ``asked``."""
+        """Extend the primary's lease, because all backups have confirmed ``chain_version``.
+
+        The lease counts from ``asked``, the time at which the confirmation was requested. Nothing
+        happens if the chain has changed since then.
+        """
         if self.can_confirm(chain_version):
             self._lease_start = max(self._lease_start, asked)
 

@@ -42,12 +42,13 @@ def new_id() -> str:
 
 
 def initial_map(saved: ClusterMap | None = None) -> ClusterMap:
-    """Return an empty map without ancestors, for a new cluster or one that once had the map ``saved``.
+    """Return the empty cluster map with which a coordinator starts.
 
-    A restarted cluster keeps its ID, and gives none of its runs an attempt that it may still have.
+    After a restart, pass the last map as ``saved``. The cluster then keeps its ID, and does not reuse
+    the attempt numbers of its runs, whose state the peers may still hold.
 
-    The revision is random, like TCP's initial sequence number. Chain versions and the attempts of
-    tables derive from it, so a shard never takes a request of another history for one of its own.
+    The first revision is random, like TCP's initial sequence number. Chain versions and the attempts of
+    tables derive from it, so a shard cannot confuse requests from before and after a restart.
     """
     revision = (1 << 8 * REVISION_BYTES) + int(secrets.token_hex(REVISION_BYTES), 16)
     saved = saved or ClusterMap()
@@ -61,9 +62,10 @@ def initial_map(saved: ClusterMap | None = None) -> ClusterMap:
 
 
 def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
-    """Return the map ``changed``, derived from ``base``, as a leader writes it on ``timeline``.
+    """Return the map ``changed`` with its history filled in, ready for the leader to store.
 
-    The first table founds the cluster, which fixes its ID.
+    The result records that it descends from ``base``, and that it and its changed tables were written
+    on the leader's ``timeline``. When the cluster gets its first table, it also gets its permanent ID.
     """
     tables = {
         name: entry.model_copy(update={"timeline": timeline})
@@ -121,12 +123,18 @@ def _held_tables(cluster_map: ClusterMap, me: PeerId) -> list[str]:
 
 
 def is_related(one: ClusterMap, other: ClusterMap) -> bool:
-    """Return True if two maps have a common ancestor, unlike those from before and after a restart."""
+    """Return True if two cluster maps descend from a common map.
+
+    They do not if the coordinator lost its state between them and began a new history.
+    """
     return not {one.timeline, *one.history}.isdisjoint((other.timeline, *other.history))
 
 
 def conflicts(one: ClusterMap, other: ClusterMap) -> list[str]:
-    """Return the tables that both maps have created or changed without knowing of each other."""
+    """Return the names of the tables that were created or changed independently in both maps.
+
+    Maps with such tables cannot be merged.
+    """
     if one.has_seen(other.version) or other.has_seen(one.version):
         return []
     return sorted({*_unseen(one, other)} & {*_unseen(other, one)})
@@ -138,10 +146,13 @@ def is_foreign(held: ClusterMap, stored: ClusterMap) -> bool:
 
 
 def needs_merge(held: ClusterMap, stored: ClusterMap, holder: PeerId | None = None) -> bool:
-    """Return True if the map ``held`` has changes that can and must be added to ``stored``.
+    """Return True if the leader must merge a peer's map ``held`` into the coordinator's ``stored``.
 
-    A diverged map does not count if the peer that has it, its ``holder``, has no part in its tables and
-    runs. It may be from before an earlier restart, and the shards will bring the real one.
+    That is the case if ``held`` belongs to the same cluster, has changes that ``stored`` lacks, and
+    does not conflict with it.
+
+    A diverged map is ignored if it has no runs and the peer ``holder`` is not a replica of any of its
+    tables. Such a map may be from before an earlier restart, and the shards will bring the current one.
     """
     if stored.has_seen(held.version) or is_foreign(held, stored) or conflicts(held, stored):
         return False
@@ -152,11 +163,15 @@ def needs_merge(held: ClusterMap, stored: ClusterMap, holder: PeerId | None = No
 def refusal(
     held: ClusterMap, stored: ClusterMap, me: PeerId, *, name_taken: bool = False
 ) -> str | None:
-    """Return why the peer ``me`` with the map ``held`` must stay out, and what its operator can do.
+    """Return the reason why the peer ``me`` may not join the cluster, with advice for its operator.
+
+    ``held`` is the peer's own cluster map, and ``stored`` is the coordinator's. The peer is refused if
+    the maps belong to different clusters, or have conflicting copies of a table. It is also refused if
+    another member has its name (``name_taken``) while its replicas are still needed, because trying to
+    register would make it exit and lose them.
 
     The result is None if the peer may register. It then waits for the leader if its map `needs_merge`,
-    and otherwise follows ``stored``. If another member has its name, as ``name_taken`` says, it would
-    exit instead, which it must not while its replicas matter.
+    and otherwise follows ``stored``.
     """
     own = _held_tables(held, me)
     has_unseen = not {*own}.isdisjoint(_unseen(held, stored)) and not stored.has_seen(held.version)
@@ -183,11 +198,12 @@ def _listed(tables: list[str]) -> str:
 
 
 def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> ClusterMap:
-    """Return a map that descends from both maps, and has the later state of each table and run.
+    """Merge a peer's cluster map ``held`` with the coordinator's map ``stored``.
 
-    The maps must have no `conflicts`. The result has no ``restored``, because both may lack tables that
-    only ``cluster.storage`` knows of. It is ``recovering`` unless ``held`` is known to be the latest
-    map of its history, as ``is_latest`` says.
+    The maps must have no `conflicts`. The result descends from both, and has the later state of each
+    table and run. Its field ``restored`` is cleared, because both maps may lack tables that are in
+    ``cluster.storage``. Its field ``recovering`` is set unless ``is_latest`` says that no peer can have
+    a later map than ``held``.
     """
     theirs = [*held.tables] if held.has_seen(stored.version) else _unseen(held, stored)
     ours = [] if held.has_seen(stored.version) else _unseen(stored, held)

@@ -225,7 +225,7 @@ class TableEntry(FrozenModel):
 
     @cached_property
     def chains(self) -> tuple[tuple[int, ...], ...]:
-        """The chain of each slice."""
+        """For each slice, its replicas as indices into `ClusterMap.members`, primary first."""
         return tuple(block.chain for block in self.blocks for _ in range(block.slices))
 
     @cached_property
@@ -379,7 +379,10 @@ class ClusterMap(FrozenModel):
         return MapVersion(self.timeline, self.revision)
 
     def has_seen(self, version: MapVersion) -> bool:
-        """Return True if this map is the map ``version``, or descends from it."""
+        """Return True if this map includes all changes up to the map with the given ``version``.
+
+        That is the case if it is that map or descends from it.
+        """
         timeline, revision = version
         return revision <= (
             self.revision if timeline == self.timeline else self.history.get(timeline, 0)

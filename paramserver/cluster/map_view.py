@@ -66,7 +66,10 @@ class MapView:
         raise NotReady(f"{peer} is not in the cluster map")
 
     def update(self, cluster_map: ClusterMap) -> bool:
-        """Replace the cached map unless it has seen ``cluster_map``, and return whether it was."""
+        """Cache ``cluster_map`` and notify the waiters; return True if the cached map was replaced.
+
+        Nothing happens if the cached map is the same map or descends from it.
+        """
         if self.map.has_seen(cluster_map.version):
             return False
         self.map = cluster_map

@@ -32,9 +32,10 @@ class GetMapReply:
 
 @message(128)
 class GetMap(RequestMessage[GetMapReply]):
-    """Long-poll for a cluster map that may be newer than ``after``, for up to ``wait`` seconds.
+    """Ask a peer for its cluster map, waiting up to ``wait`` seconds for one newer than ``after``.
 
-    Any map of another timeline may be, so the caller must compare the histories.
+    The reply may be a map of another timeline, which is not necessarily newer. The caller must check
+    that with `ClusterMap.has_seen`.
     """
 
     after: MapVersion
@@ -297,7 +298,8 @@ class StoredTable(NamedTuple):
 
 @message(236)
 class AwaitRestore(RequestMessage[TablesChanged]):
-    """Ask any peer for the version of a map that has all tables from the cluster's storage.
+    """Ask any peer whether the durable tables have been restored from ``cluster.storage``.
 
-    The reply is `NotReady` until the leader has restored those tables.
+    The reply has the version of a cluster map that contains them all. Until the leader has restored
+    them, the request fails with `NotReady`.
     """

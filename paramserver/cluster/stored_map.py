@@ -42,7 +42,11 @@ class StoredMap:
         return result
 
     def refusal(self, document: Document | None, name_taken: bool = False) -> str | None:
-        """Return why this peer must stay out of the cluster whose map is ``document``, if it must."""
+        """Return the reason why this peer may not join the cluster whose map is ``document``.
+
+        The result is None if it may join, or if the document is invalid. ``name_taken`` is True if
+        another member has this peer's name.
+        """
         try:
             return refusal(self._view.map, self.read(document), self._me, name_taken=name_taken)
         except InvalidDocument:

@@ -79,16 +79,23 @@ class Coordinator:
 
     @property
     def refusal(self) -> str | None:
-        """Why this peer stays out of the coordinator's cluster, or None if it does not."""
+        """The reason why this peer may not join the coordinator's cluster, or None if it may."""
         return self._gate.refusal
 
     def refuse_sessions(self, judge: Judge) -> None:
-        """Use a new session only while ``judge`` finds no reason against the coordinator's map."""
+        """Install a check that keeps this peer from joining the wrong cluster when it reconnects.
+
+        Before each new session is used, ``judge`` receives the coordinator's cluster map. The peer
+        stays out of the cluster for as long as ``judge`` returns a reason; see `SessionGate`.
+        """
         self._gate.judge = judge
         self._store.set_gate(self._gate)
 
     async def end_session(self) -> None:
-        """Leave the cluster, and join it again unless the judge of `refuse_sessions` objects."""
+        """End this peer's session with the coordinator, and open a new session.
+
+        The peer then rejoins the cluster only if it passes the check that `refuse_sessions` installed.
+        """
         await self._store.end_session()
 
     async def run(self, *, candidate: bool = True) -> None:

@@ -35,14 +35,15 @@ from paramserver.errors import (
 )
 
 Judge = Callable[[Document | None, bool], str | None]
-"""Given the coordinator's map, and whether another member has this peer's name, returns why this peer
-must stay out of the cluster, or None.
+"""A function that returns the reason why this peer may not join a cluster, or None if it may.
+
+Its arguments are the coordinator's cluster map, and whether another member has this peer's name.
 """
 
 
 @dataclass(eq=False, repr=False)
 class SessionGate:
-    """Checks the coordinator's cluster map at the start of each new session.
+    """Keeps a peer out of the wrong cluster by checking the cluster map before a session is used.
 
     Attributes:
         layout: The cluster's znode paths.

@@ -154,7 +154,9 @@ class Records:
         await self.documents.compare_and_set(self.layout.map, document, ABSENT)
 
     async def put_saved_map(self, document: dict[str, object]) -> None:
-        """Show every later leader the map that the coordinator's predecessor has left on its disk.
+        """Store the cluster map that the embedded coordinator saved on disk before it restarted.
+
+        Leaders read it with `saved_map_document` while they recover the cluster map.
 
         Raises:
             StoreError: See `Documents.put`.
@@ -162,7 +164,7 @@ class Records:
         await self.documents.put(self.layout.saved_map, document)
 
     async def saved_map_document(self) -> Document | None:
-        """Return the document of `put_saved_map`, or None if there is none."""
+        """Return the cluster map that the coordinator saved before it restarted, or None."""
         return await self.documents.get(self.layout.saved_map)
 
     async def put_map(self, document: dict[str, object], version: int) -> int:

@@ -112,12 +112,12 @@ class WatchSet:
             future.cancel()
 
     def invalidate(self) -> None:
-        """Mark the view as stale, which triggers a refresh."""
+        """Mark the cache as stale, so that `refresh_loop` reads the store again."""
         self._stale = True
         self._changes.notify()
 
     async def wait_until_stale(self) -> None:
-        """Wait up to one poll interval for the view to become stale, then clear the flag."""
+        """Wait up to one poll interval for the cache to become stale, then reset it to not stale."""
         seconds = STORE_POLL_INTERVAL * max(1.0, self.peers / STORE_POLL_PEERS)
         await self._changes.until(lambda: self._stale, seconds)
         self._stale = False
@@ -129,7 +129,7 @@ class WatchSet:
         on_missing_parent: Callable[[], None],
         on_denied: Callable[[str], None],
     ) -> None:
-        """Refresh the view whenever it is stale, until canceled or the store is closed.
+        """Refresh the cache whenever it is stale, until canceled or the store is closed.
 
         Args:
             refresh: Sets watches and reads the store. Retried after connection errors; errors not

@@ -183,7 +183,9 @@ def place_table(
     shards: Sequence[Member],
     place: Callable[[Sequence[Member]], ClusterMap],
 ) -> ClusterMap:
-    """Place a new table on the ``shards`` that it need not avoid, and return the resulting map.
+    """Return the cluster map with a new table on ``shards``, leaving out its `avoided_shards`.
+
+    If all of ``shards`` should be avoided, all are used.
 
     ``place`` returns the map with the table on the shards that it is given. It is first called with all
     shards, because `avoided_shards` needs a map that contains the table.

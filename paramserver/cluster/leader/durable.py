@@ -106,7 +106,10 @@ def absent_chains(
 def tables_to_restore(
     cluster_map: ClusterMap, stored: Iterable[StoredTable], lost: Collection[str]
 ) -> tuple[dict[str, StoredTable], list[str]]:
-    """Choose the stored tables that are ``lost`` or missing from the map.
+    """Choose which tables to restore from the checkpoints that ``stored`` lists.
+
+    A table is restored if the cluster map lacks it, or if it is in ``lost`` because all replicas of one
+    of its slices are gone.
 
     If several stored tables have the same name, and the map has no table of that name, none of them is
     chosen. The newest could be an untrained table that would hide the trained table.
@@ -134,7 +137,7 @@ def tables_to_restore(
 
 
 def with_stored_id(view: LeaderView, cluster_id: str | None) -> ClusterMap:
-    """Return a map with the ID ``cluster_id``, which the storage remembers.
+    """Return the cluster map with its cluster ID set to the one found in ``cluster.storage``.
 
     Raises:
         WrongCluster: This is another cluster, which has had tables of its own.

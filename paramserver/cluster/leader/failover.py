@@ -175,7 +175,10 @@ def finish_catch_up(
 
 
 def lost_chains(view: LeaderView, run: str) -> dict[tuple[Member, ...], int]:
-    """Return the members of each chain of a run that has lost all replicas, with its slice count."""
+    """Find the chains of a run whose replicas are all permanently lost.
+
+    The result maps the members of each such chain to the number of slices that they held.
+    """
     lost = Counter[tuple[Member, ...]]()
     for chain in view.map.chains_of_run(run):
         if all(_is_permanently_lost(view, peer) for peer in chain.members):
@@ -184,7 +187,10 @@ def lost_chains(view: LeaderView, run: str) -> dict[tuple[Member, ...], int]:
 
 
 def missing_replicas(view: LeaderView, run: str) -> set[PeerId]:
-    """Return the members of those chains of a run in which no replica is registered and reachable."""
+    """Return the peers that a run is waiting for, because their chains have no usable replica.
+
+    A replica is usable if it is registered and the leader can reach it.
+    """
     return {
         m.id
         for c in view.map.chains_of_run(run)
@@ -194,7 +200,10 @@ def missing_replicas(view: LeaderView, run: str) -> set[PeerId]:
 
 
 def unreachable_replicas(view: LeaderView) -> set[PeerId]:
-    """Return the peers in any run's `missing_replicas` that are registered but unreachable."""
+    """Return the peers that some run is waiting for, and that are registered but unreachable.
+
+    See `missing_replicas`.
+    """
     missing = {peer for run in view.map.runs for peer in missing_replicas(view, run)}
     return {p for p in missing if p in view.unreachable and is_registered(view, p)}
 

@@ -25,7 +25,11 @@ from paramserver.cluster.map import Member
 
 
 def with_cut_off_shards(view: LeaderView, leader_host: str) -> LeaderView:
-    """Return ``view`` with the links that peers report as broken, and the shards that are cut off."""
+    """Return ``view`` with ``broken_links`` and ``cut_off`` filled in from the peers' reports.
+
+    One end of each broken link is chosen to be cut off. A shard that is cut off must give up its
+    replicas, so that the remaining peers can reach all slices.
+    """
     links = _reported_links(view, leader_host)
     if not links:
         return view
@@ -53,10 +57,11 @@ def with_cut_off_shards(view: LeaderView, leader_host: str) -> LeaderView:
 
 
 def hidden_from(view: LeaderView, leader_host: str) -> set[PeerId]:
-    """Return the peers that the leader cannot reach, if a shard on its own host is cut off.
+    """Return the unreachable peers that a leader on another host might be able to use.
 
-    Both ends of a broken link would then be out of use. A leader on another host needs only one of them
-    to be.
+    The result is empty unless a shard on the leader's own host is cut off. In that case the cluster
+    loses both ends of a broken link: the shard that is cut off, and the peer that the leader cannot
+    reach. The leader therefore steps down.
     """
     if all(view.present[shard.name].member.host != leader_host for shard in view.cut_off):
         return set()

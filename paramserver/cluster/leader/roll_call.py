@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 
 
 class RollCall:
-    """Waits for the replicas of a ``recovering`` map.
+    """Decides when a cluster map that was recovered from a peer can be trusted.
+
+    After the coordinator has lost its state, the first peer to return may bring an outdated map. So the
+    leader changes no chain until each replica in that map has reported its own map, or is gone.
 
     Args:
         pool: Connections to other peers.
@@ -42,10 +45,11 @@ class RollCall:
     async def is_over(
         self, cluster_map: ClusterMap, heard: Collection[PeerId], *, awaits_storage: bool
     ) -> bool:
-        """Return True if the map is ``recovering``, and there is no replica left to wait for.
+        """Return True if a ``recovering`` map can now be trusted, because no replica is awaited.
 
-        A replica that is gone still counts for `REJOIN_GRACE` seconds. Its successors in a later map
-        are unknown, and need that time to reconnect.
+        Even a dead replica is awaited for `REJOIN_GRACE` seconds. A later map may have replaced it with
+        other peers, which need that time to reconnect. The result is False if the map is not
+        ``recovering``.
 
         Args:
             cluster_map: The leader's map.

@@ -146,7 +146,7 @@ class Leader:
 
     @property
     def awaits_rejoin(self) -> bool:
-        """True while the peers of this coordinator's predecessor may not have reconnected yet."""
+        """True during the grace period in which peers may return after a coordinator restart."""
         return self.clock() < self._rejoin_deadline
 
     @property
@@ -155,7 +155,10 @@ class Leader:
         return own.host if own is not None else ""
 
     def consult_storage(self, saved: ClusterMap | None) -> None:
-        """Take the copy of the map that was just read from ``cluster.storage``, if it has one."""
+        """Give the leader the cluster map that was read from ``cluster.storage``, or None if absent.
+
+        A leader that is recovering the map waits for this call, because the saved map may be newer.
+        """
         self._storage_map, self._has_consulted_storage = saved, True
         if self.view.map.recovering:
             self.wake()

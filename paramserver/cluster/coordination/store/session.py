@@ -92,7 +92,7 @@ class CoordinationStore:
             await self._watches.close()
 
     def set_gate(self, gate: Gate) -> None:
-        """Pass each later session through ``gate`` before it is used; see `SessionKeeper`."""
+        """Install a check that each new session must pass before it is used; see `SessionKeeper`."""
         self._keeper.gate = gate
 
     async def end_session(self) -> None:
