@@ -9,7 +9,10 @@ from paramserver.config import RunSpec
 
 
 def microbatches_setting(spec: RunSpec, count: int | None = None) -> str:
-    """Return the name of the setting for the microbatches per step, with a value if given."""
+    """Return how the user sets the microbatches per step, for use in a hint or an error message.
+
+    The text is a recipe's key or a script's option, and includes the value ``count`` if given.
+    """
     if not spec.runs_script:
         return "train.microbatches" if count is None else f"train.microbatches = {count}"
     if count is None:
@@ -18,7 +21,7 @@ def microbatches_setting(spec: RunSpec, count: int | None = None) -> str:
 
 
 def learning_rate_setting(spec: RunSpec, *, pretraining: bool = False) -> str:
-    """Return the name of the setting for the learning rate."""
+    """Return how the user sets this run's learning rate, for use in a hint or an error message."""
     if spec.runs_script:
         return "the optimizer's learning rate"
     return "pretrain.learning_rate" if pretraining else "train.learning_rate"

@@ -351,9 +351,10 @@ Outcome = Literal["done", "stopped", "left", "lost", "restarting", Rejection]
 
 
 class ScriptRecord(NamedTuple):
-    """An event in a script after `step` steps: one more step, the end of `epoch`, or logged metrics.
+    """An event in a script that a worker reports to the scheduler, after `step` steps.
 
-    "saved" means that the source has saved a checkpoint, which needs the scheduler's state.
+    Its `kind` is "step" for a finished step, "epoch" for the end of `epoch`, "validation" for logged
+    metrics, or "saved" for a checkpoint, for which the scheduler must capture its own state.
     """
 
     kind: Literal["step", "epoch", "validation", "saved"]
@@ -461,7 +462,7 @@ class PlanState:
 
     @property
     def key(self) -> list[int]:
-        """The values of which a worker must hear at once when they change."""
+        """A summary of this state by which `AwaitPlan` detects changes that a worker must act on."""
         generation = self.plan.generation if self.plan is not None else 0
         flags = self.start is not None, self.stop, self.status != "running"
         return [generation, self.checkpoint, *map(int, flags)]
@@ -469,7 +470,11 @@ class PlanState:
 
 @message(94)
 class AwaitPlan(RequestMessage[PlanState]):
-    """Long-poll until the `PlanState.key` for a script's worker differs from `known`."""
+    """Ask the scheduler for a script's current plan, and for any request to save or stop.
+
+    This is a long poll. `known` is the `PlanState.key` of the worker's previous reply, and the
+    scheduler replies as soon as the key differs from it.
+    """
 
     run: str
     worker: str
@@ -857,7 +862,10 @@ class DataFile(NamedTuple):
 
 @message(188)
 class LearnFile(RequestMessage[Ack]):
-    """Score `file` and then train on it, if the follow run has learned exactly `files` files."""
+    """Ask the scheduler of a follow run to score `file` and then train on it.
+
+    The request is ignored unless the run has learned exactly `files` files, so it is safe to retry.
+    """
 
     run: str
     attempt: int
@@ -866,7 +874,10 @@ class LearnFile(RequestMessage[Ack]):
 
 
 class VersionDone(NamedTuple):
-    """A version that is committed in `directory`; see `paramserver.checkpoint.manifest.Version`."""
+    """The driver's report that it has saved a new version of a follow run in `directory`.
+
+    See `paramserver.checkpoint.manifest.Version` for the other fields.
+    """
 
     number: Increment
     file: str | None
@@ -877,7 +888,10 @@ class VersionDone(NamedTuple):
 
 @message(189)
 class FeedStatus(RequestMessage[Ack]):
-    """What the driver of a follow run contributes to its status; see `FollowDocument`."""
+    """Tell a follow run's scheduler the newest version, the quarantined files and any I/O error.
+
+    The driver sends this, and the scheduler shows it in the run's status; see `FollowDocument`.
+    """
 
     run: str
     attempt: int

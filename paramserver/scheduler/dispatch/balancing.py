@@ -29,7 +29,9 @@ A push is timed without its wait for other workers, during which some of its sli
 equal links, that of the worker that waits longest can seem five times as fast, for many steps.
 """
 CLEARLY_SLOWER = 1.5
-"""The factor from which a delay is unlikely to be noise, so that less evidence is needed for it."""
+"""A worker that is slower by this factor is unlikely to be so by chance, so the scheduler reduces its
+share after fewer measurements.
+"""
 FINE_MICROBATCHES_PER_WORKER = 8
 """With this many microbatches for each worker, shares can follow any speeds closely enough."""
 SPLIT_OVERHEAD = 0.05
@@ -46,31 +48,42 @@ class Shares(NamedTuple):
 
 
 def planned_shares(workers: Sequence[Worker], microbatches: int, examples: float) -> list[int]:
-    """Divide microbatches of `examples` examples each among workers, by their planned speeds."""
+    """Return how many of a step's microbatches each worker gets, according to `planned_speeds`.
+
+    Each microbatch has `examples` examples. If no worker has a planned speed, the shares are equal.
+    """
     if not any(worker.planned_speed for worker in workers):
         return equal_shares(len(workers), microbatches)
     return balance(planned_speeds(workers), microbatches, examples).counts
 
 
 def planned_speeds(workers: Sequence[Worker]) -> list[Speed]:
-    """Return each worker's planned speed, or the median speed if it has none."""
+    """Return the speed that the scheduler assumes for each worker when it divides a step.
+
+    That is `Worker.planned_speed`, which changes only after a lasting difference was measured. A worker
+    without one gets the median of the others.
+    """
     typical = median_low([w.planned_speed for w in workers if w.planned_speed] or [Speed()])
     return [worker.planned_speed or typical for worker in workers]
 
 
 def measured_speeds(workers: Sequence[Worker]) -> list[Speed]:
-    """Return each worker's newest speed, or the median speed if it has no warm measurement."""
+    """Return each worker's most recently measured speed.
+
+    A worker that has not been measured for enough steps yet (see `Speed.warm`) gets the median speed.
+    """
     known = [worker.speed for worker in workers if worker.speed is not None]
     typical = median_low([speed for speed in known if speed.warm] or known or [Speed()])
     return [w.speed if w.speed and w.speed.warm else typical for w in workers]
 
 
 def plan_calibrated(worker: Worker, others: Sequence[Worker], examples: float) -> None:
-    """Set the planned speed of a worker that has no microbatches, after its calibration.
+    """Update `Worker.planned_speed` of an idle worker whose speed has just been measured.
 
-    A worker that is as fast as the others counts as their equal again. So does a new worker, or one
-    that has become clearly faster, unless it is clearly slower than they are. Every other change is
-    left to the reviews.
+    If the worker is about as fast as the others, its planned speed is cleared, so that it gets a
+    typical share of each step. The same happens to a worker that is new or has become much faster,
+    unless it is still `CLEARLY_SLOWER` than the others; then its measured speed is used. In all other
+    cases nothing changes until `review_speed` runs.
 
     Args:
         worker: The worker that was calibrated.

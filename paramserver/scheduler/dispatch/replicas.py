@@ -17,12 +17,14 @@ from paramserver.scheduler.state.serialization import Peer
 from paramserver.scheduler.state.workers import Workers
 
 PATIENCE = 10
-"""The multiple of ``recovery_timeout`` that a script may take for work of unknown duration."""
+"""How long a script may take for work of unknown duration, as a multiple of ``recovery_timeout``."""
 
 
 @dataclass
 class Vacancy:
-    """The search for a main worker, which lasts until a successor is confirmed.
+    """The state of a script's run that has lost its main worker and is waiting for a new one.
+
+    It is kept until the new main worker, the successor, is confirmed.
 
     Attributes:
         since: The time at which the wait for the next successor began.
@@ -39,7 +41,7 @@ class Vacancy:
 
 @dataclass
 class Replicas:
-    """The workers of a script, and their plan.
+    """The scheduler's record of a script's workers: which of them take part, and in which roles.
 
     Attributes:
         plan: The newest plan; None until the first worker has been chosen.
@@ -72,12 +74,12 @@ class Replicas:
 
     @property
     def joiners(self) -> list[PeerId]:
-        """The members that wait for a state."""
+        """The workers in the plan that are still waiting for another worker's state to start from."""
         return [peer for peer in self.plan.members if peer not in self.starts] if self.plan else []
 
     @property
     def confirmed(self) -> list[PeerId]:
-        """The replicas whose state the run may continue from."""
+        """The workers that have started and are not newcomers, so that their state can be trusted."""
         return [peer for peer in self.starts if peer not in self.newcomers]
 
     @property
@@ -86,7 +88,7 @@ class Replicas:
         return self.plan is not None and self.plan.main is None
 
     def is_holding(self, place: Place) -> bool:
-        """Return True if a confirmed replica waits at ``place`` for a new plan."""
+        """Return True if a confirmed worker waits for a new plan at the boundary ``place``."""
         return any(self.progress[peer].holding == place for peer in self.confirmed)
 
     def forget(self, peer: PeerId) -> None:
@@ -96,15 +98,19 @@ class Replicas:
         self.newcomers.pop(peer, None)
 
     def found(self, founder: PeerId, microbatches: int) -> None:
-        """Make the first plan, whose only member starts from the checkpoint or the script's top."""
+        """Create the attempt's first plan, in which ``founder`` is the only worker and the main one.
+
+        That worker starts from the last checkpoint, or else from the beginning of the script.
+        """
         self.plan = ReplicaPlan(1, [founder], [microbatches], main=founder, source=founder)
         self.starts[founder] = self.plan
 
     def admit(self) -> bool:
-        """Let the joiners start for which a state is published; return True if there are any.
+        """Let the joining workers start whose initial state is uploaded; return True if any did.
 
-        They must wait until every replica has reached the same boundary. Until then, a total that the
-        state includes could still be lost, and be computed again with a different result.
+        They may start only once every replica has reached the boundary at which that state was saved.
+        Until then, a sum of gradients that the state includes could still be lost, and be computed
+        again with a different result.
         """
         plan = self.published
         if plan is None or any(
@@ -121,7 +127,11 @@ class Replicas:
         return bool(admitted)
 
     def choose_members(self, workers: Workers, now: float) -> list[PeerId]:
-        """Return the members of the next plan, and defer the workers that may not join yet."""
+        """Return the workers for the next plan: the current members that are active, then new ones.
+
+        A worker that can join only at the start of an epoch is listed in `deferred` until the others
+        wait there.
+        """
         assert self.plan is not None
         members = [peer for peer in self.plan.members if peer in workers.active]
         known = set(members)
@@ -169,11 +179,14 @@ class Replicas:
         return True
 
     def usable(self, workers: Workers) -> list[Worker]:
-        """Return the members that may get microbatches, in the order of the plan."""
+        """Return the workers among which a step's microbatches are divided, in the plan's order."""
         return _usable(self.plan.members, workers) if self.plan else []
 
     def publish(self, draft: ReplicaPlan, count: int, workers: Workers, now: float) -> None:
-        """Make `draft` the new plan, with `count` microbatches divided by the planned speeds."""
+        """Make `draft` the current plan, and divide `count` microbatches per step among its workers.
+
+        The workers' shares follow their `planned_speeds`.
+        """
         assert self.plan is not None
         if count != self.plan.microbatches:
             message = (

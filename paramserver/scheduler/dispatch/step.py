@@ -132,7 +132,7 @@ class BspSteps:
 
     @property
     def data(self) -> str | None:
-        """The `Window.data` of the current epoch."""
+        """In a follow run, the fingerprint of the file that is being learned; otherwise None."""
         return None if self.file is None else self.file.fingerprint
 
     @property
@@ -288,7 +288,10 @@ class BspSteps:
             self.redistribute(workers)
 
     def redistribute(self, workers: Workers) -> None:
-        """Apply the planned speeds to the windows of the steps that no worker has reached yet."""
+        """Divide the microbatches among the workers again, after their planned speeds have changed.
+
+        Only steps that no worker has reached yet are affected.
+        """
         candidates = self._candidates(workers)
         reached = max((worker.step for worker in candidates), default=0)
         for assignment in self.assignments:
@@ -411,10 +414,10 @@ class BspSteps:
         )
 
     def closable(self, limit: int) -> int:
-        """Return how many steps can close together, from 1 to `limit`, once `can_close` is True.
+        """Return how many consecutive steps, from 1 to `limit`, can be passed to `close` at once.
 
-        They are the current step, and those after it in its window that are committed and have all
-        their metrics.
+        Call this only if `can_close` is True. The count includes the current step, and the following
+        steps of its window that are committed and have all their metrics.
         """
         window = self.assignments[0].window
         end = min(self.number + limit, self.committed, window.end)

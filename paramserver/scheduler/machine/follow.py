@@ -16,14 +16,20 @@ from paramserver.scheduler.state.follow import MAX_SCORES, FollowState
 
 
 def learn_file(run: Run, request: LearnFile, now: float) -> None:
-    """Start on the next file. A repeated request is ignored, even if its file is finished by now."""
+    """Make a follow run score and then train on the file that its driver has named.
+
+    A retried request is ignored, even if its file has been learned in the meantime.
+    """
     follow = _state(run, request.attempt)
     if run.phase is Phase.WAIT and request.files == follow.files:
         run.start_file(request.file, now)
 
 
 def record_status(run: Run, status: FeedStatus, now: float) -> None:
-    """Record the driver's newest version, and its problems with the files."""
+    """Update a follow run's status with its driver's report of versions, quarantines and errors.
+
+    A new version is also added to the run's journal and to its list of scores.
+    """
     follow, version = _state(run, status.attempt), status.version
     follow.quarantined, follow.last_quarantined = status.quarantined, status.last_quarantined
     follow.error = status.error

@@ -36,8 +36,10 @@ from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
 MAX_INTERVAL, INTERVAL_FRACTION = 5.0, 0.1
-"""Reviews are this many seconds apart at most, and otherwise this fraction of the training time. So a
-new run adapts quickly, and one that has trained for a while ignores a short disturbance.
+"""`review_speed` runs at intervals of `INTERVAL_FRACTION` of the training time so far, but at least
+every `MAX_INTERVAL` seconds.
+
+So a new run adapts quickly, and one that has trained for a while ignores a short disturbance.
 """
 MIN_OVERLOAD, FULL_OVERLOAD, MIN_REVIEWS = 0.05, 0.15, 3
 """A worker is overloaded if it delays a step by the first fraction. A delay of the second fraction must
@@ -55,12 +57,16 @@ MIN_STEPS, MIN_GAIN = 8, 0.2
 which following the hint must be expected to shorten a step.
 """
 MIN_SECONDS, MIN_PAUSES = 60.0, 10
-"""The conditions for comparing a run with one of its workers: every worker has trained for this many
-seconds, and for this many times the run's longest pause. So neither warming up nor a failover decides.
+"""The hint that one host alone would be faster is given only after every worker has trained for
+`MIN_SECONDS`, and for `MIN_PAUSES` times the run's longest pause.
+
+That keeps warming up or a failover from causing the hint.
 """
 MIN_GAIN_ALONE = 0.1
-"""Replaces `MIN_GAIN` in that comparison, which underestimates a host alone: in a cluster, its shard
-and its transfers take CPU time from its computation.
+"""The hint that one host alone would be faster is given only if the run is slower by this fraction.
+
+It is below `MIN_GAIN` because the host's speed is underestimated: in a cluster, its shard and its
+transfers take CPU time from its computation.
 """
 UPDATE_SECONDS, UPDATE_SECONDS_PER_PARAMETER = 0.002, 5e-9
 """The time that a host alone would need for each update, beside computing the gradient. Nothing
@@ -69,7 +75,10 @@ measures it in a cluster, so these values are meant to be too high rather than t
 
 
 def review_speed(run: Run, now: float) -> None:
-    """Adapt the shares and record the hints that have begun to apply, if a review is due."""
+    """Rebalance the microbatches among unequal workers, and give the user hints on a slow run.
+
+    Call this periodically. It does nothing unless the run is training and `Run.review_due` has passed.
+    """
     if run.phase is not Phase.TRAIN or now < run.review_due:
         return
     run.review_due = now + min(INTERVAL_FRACTION * run.seconds(now), MAX_INTERVAL)

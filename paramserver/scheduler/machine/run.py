@@ -176,9 +176,10 @@ class Run:
 
     @property
     def halted(self) -> bool:
-        """True if no further step can be expected: training is not under way, or has no workers.
+        """True if the run will not take another step by itself, so nobody should wait for one.
 
-        A validation only delays the next step, unless a solver's driver has to begin that step.
+        That is the case if it has no enabled worker, or is not training. A validation counts as
+        training, except with a solver, where the driver has to begin the next step.
         """
         resumes = self.phase is Phase.VALIDATE and not self.spec.uses_solver
         return not (self.phase is Phase.TRAIN or resumes) or not self.workers.enabled_count
@@ -397,7 +398,7 @@ class Run:
         self.reschedule()
 
     def start_file(self, file: DataFile, now: float) -> None:
-        """Score a file with the current weights. The run then trains on it."""
+        """Begin a follow run's next file: evaluate the current weights on it, before training on it."""
         self.step.file = file
         self._evaluate("test", now)
 

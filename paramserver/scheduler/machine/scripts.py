@@ -30,7 +30,7 @@ RESTARTING = "it starts its script again to become the main worker"
 
 
 def plan_state(run: Run, peer: PeerId) -> PlanState:
-    """Return what a worker must know now.
+    """Return the reply to a script worker's `AwaitPlan`: the plan, and any request to save or stop.
 
     Raises:
         Evicted: This incarnation was evicted from a run that continues.
@@ -52,7 +52,7 @@ def plan_state(run: Run, peer: PeerId) -> PlanState:
 
 
 def record(run: Run, worker: Worker, progress: ReplicaProgress, now: float) -> None:
-    """Apply a worker's report."""
+    """Update a script's run with the progress, metrics and outcome that a worker has reported."""
     group, statistics = run.replicas, run.statistics
     group.progress[worker.id] = progress._replace(records=[], published=None)
     worker.speed, worker.step = progress.speed or worker.speed, progress.step
@@ -128,14 +128,20 @@ def _apply(run: Run, one: ScriptRecord, now: float) -> None:
 
 
 def snapshot(run: Run, step: int | None) -> SnapshotAt:
-    """Return the scheduler's part of the checkpoint that the source has saved at ``step``."""
+    """Return the scheduler's state for the checkpoint that a script's worker has saved at ``step``.
+
+    The reply is marked ``unavailable`` if the scheduler has kept no state for that step.
+    """
     if run.snapshot is not None and run.snapshot["step"] == step:
         return SnapshotAt(step, run.snapshot)
     return SnapshotAt(step, None, unavailable=True)
 
 
 def follow_workers(run: Run, now: float) -> None:
-    """Bring the plan up to date with the active workers. This runs after every event."""
+    """Update a script's plan after workers have joined or left.
+
+    Call this after every event. If no worker with the script's state is left, the attempt ends.
+    """
     group, workers = run.replicas, run.workers
     if run.finished or (group.plan is None and not _found(run, now)):
         return
@@ -221,7 +227,11 @@ def _lose(run: Run, error: str, now: float) -> None:
 
 
 def tick(run: Run, now: float) -> None:
-    """Evict the workers that are dead or hung, and bound the wait for a main worker."""
+    """Check the timeouts of a script's run.
+
+    Call this periodically. It evicts dead or hung workers, and ends an overlong wait for a new main
+    worker.
+    """
     succession.review_vacancy(run, now)
     evictions = dict(_dead(run, now)) or dict(_hung(run, now))
     for peer, reason in evictions.items():

@@ -16,11 +16,17 @@ from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
 from paramserver.scheduler.machine.run import Run
 
 MAX_LOST_SUCCESSORS = 3
-"""The replicas stop holding once this many successors in a row were lost as newcomers."""
+"""A run stops waiting for a new main worker once this many candidates in a row were lost before they
+were confirmed.
+"""
 
 
 def choose_main(run: Run, members: list[PeerId], now: float) -> PeerId | None:
-    """Return the main worker for a plan with these members, and keep track of a vacancy."""
+    """Return which of ``members`` is the main worker in the next plan, or None if none can be.
+
+    A worker cannot take the role if it has skipped set-up code that only the main worker runs. The
+    function also updates `Replicas.vacancy` when the main worker is lost or its successor is confirmed.
+    """
     group = run.replicas
     assert group.plan is not None
     previous = group.plan.main
@@ -58,7 +64,12 @@ def _record_loss(run: Run, now: float) -> None:
 
 
 def review_vacancy(run: Run, now: float) -> None:
-    """Ask a survivor to restart if no successor is on its way, or give up waiting for one."""
+    """Check the timeouts of a run that is waiting for a new main worker.
+
+    Call this periodically. If no worker is starting up, one remaining worker is asked to restart its
+    script as the main worker. If that has failed or is likely to, or the wait has lasted too long, the
+    run goes on without a main worker.
+    """
     group, spec = run.replicas, run.spec
     vacancy = group.vacancy
     if vacancy is None or vacancy.is_given_up or not group.lacks_main:
@@ -79,7 +90,10 @@ def review_vacancy(run: Run, now: float) -> None:
 
 
 def give_up(run: Run, reason: str, now: float) -> None:
-    """Let the replicas go on without a main worker. A worker that joins later still gets the role."""
+    """Stop waiting for a new main worker, let the run continue without one, and warn the user.
+
+    A worker that joins later can still become the main worker.
+    """
     vacancy = run.replicas.vacancy
     if vacancy is None or vacancy.is_given_up:
         return

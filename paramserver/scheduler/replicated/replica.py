@@ -70,7 +70,7 @@ class RunReplica:
         return collect_handlers(self)
 
     def reconfigure(self, position: Position) -> None:
-        """Adopt `position` if its chain version is newer than the current one."""
+        """Move this replica to `position` in its chain, if that comes from a newer chain version."""
         if position.chain_version > self.replicated.replica.position.chain_version:
             self.replicated.reconfigure(position, self._clock())
             self._sender.cancel_requests()

@@ -114,7 +114,7 @@ class Curve:
 
     @property
     def room(self) -> int:
-        """The number of further results that are certain to fall into one point."""
+        """The most results that one call of `add` may combine, as they must fall into one point."""
         return self.every - self.in_last or self.every
 
     def add(self, result: MetricSums, examples: int, learning_rate: float, count: int = 1) -> None:
