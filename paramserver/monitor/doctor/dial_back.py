@@ -20,7 +20,7 @@ from paramserver.rpc import Identity, Network, Request, Response, collect_handle
 
 
 class DialBackService:
-    """Serves `DialBack` requests, with connections from ``network``."""
+    """Connects back to ``paramserver doctor`` on request, to test whether its machine is reachable."""
 
     def __init__(self, network: Network) -> None:
         self._network = network

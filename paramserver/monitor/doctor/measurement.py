@@ -19,7 +19,8 @@ from paramserver.rpc import Channel, Request, Response
 TRIPS = 5
 FIRST_BYTES = 32 << 10
 TRANSFER_SECONDS, TRANSFER_TRIPS = 0.15, 4
-"""A measurement enlarges its transfers until one takes this many seconds and round trips.
+"""To measure a link's rate, ever larger transfers are sent until one lasts at least this many seconds
+and this many round trips.
 
 By then, TCP's slow start no longer distorts the rate.
 """

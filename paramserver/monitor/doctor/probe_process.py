@@ -34,7 +34,7 @@ MAX_STDERR_LINES = 4
 
 
 class ProbeProcess:
-    """The parent's handle to a probe process.
+    """The doctor's handle to a child process that runs a check, and so may crash or hang safely.
 
     Args:
         process: The child, with piped stdin and stdout.

@@ -45,7 +45,7 @@ class Mailbox:
             self._changed.notify()
 
     def close(self) -> None:
-        """Let `get` return None once the queued events have been read."""
+        """End the stream of events: `get` returns None once the queued events have been read."""
         with self._changed:
             self._closed = True
             self._changed.notify()

@@ -34,8 +34,10 @@ T = TypeVar("T", bound=Mapping[str, Any])
 Samples = Mapping[tuple[str, str], float]
 
 STALENESS_BOUNDS = (0, 1, 2, 4, 8, 16, 32, 63, 127)
-"""Histogram buckets. The document rounds values of 64 and more down to powers of two, so the
-last bounds lie just below those.
+"""The upper bounds of the buckets of the staleness histogram.
+
+The status document rounds values of 64 and more down to powers of two, so the last bounds lie just
+below powers of two.
 """
 
 

@@ -164,7 +164,10 @@ class StatusServer:
 
 
 def connection_limit(most: int, fraction: float) -> int:
-    """Return ``most``, or this ``fraction`` of the file descriptor limit if that is less."""
+    """Return how many connections a server may keep open without exhausting file descriptors.
+
+    That is ``fraction`` of the process's limit on open files, but at most ``most``.
+    """
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return most if files == resource.RLIM_INFINITY else min(most, max(int(files * fraction), 1))
 

@@ -48,7 +48,7 @@ def format_status(status: Status, coordinator: str | None) -> list[str]:
 
 
 def summarize(status: Status) -> list[str]:
-    """Return a line for each run, durable table and sparse table."""
+    """Return a peer's periodic log summary: one line per run, durable table and sparse table."""
     runs = []
     for run in status["runs"]:
         parts = [f"waiting for {run['waits_for']}" if run["waits_for"] else "active"]

@@ -187,7 +187,10 @@ def _record_message(findings: Findings, record: DeviceRecord, message: dict[str,
 
 
 def measurement_rows(measurements: Sequence[Measurement]) -> list[list[str]]:
-    """Return table rows with a header: family, case, and one column per unit."""
+    """Format a device's benchmarks as the rows of a text table, with a header row.
+
+    The columns are the family of operations, the case, and one column for each unit.
+    """
     rows = [["family", "case", *UNITS]]
     for family, group in groupby(measurements, lambda one: one.family):
         for index, one in enumerate(group):
