@@ -28,7 +28,9 @@ from paramserver.rpc import ConnectionPool, DialMonitor
 
 
 async def report_broken_links(coordinator: Coordinator, dials: DialMonitor, timeout: float) -> None:
-    """Keep `MemberInfo.unreachable` of this peer up to date, until cancelled.
+    """Tell the leader which shards this peer cannot connect to, until cancelled.
+
+    The names are published in this peer's registration, as `MemberInfo.unreachable`.
 
     Args:
         coordinator: The cluster's membership.
@@ -79,8 +81,9 @@ async def follow_schedulers_maps(
 ) -> None:
     """Fetch newer maps from the schedulers while the coordinator is unreachable, until cancelled.
 
-    The others may still have the coordinator, and move slices. A worker with the old map would wait
-    at a deposed primary forever. Its scheduler could not tell that from waiting for the other workers.
+    The leader may still reach the coordinator, and move slices. A worker with the old cluster map would
+    then wait at a deposed primary forever, and to its scheduler it would seem to be waiting for the
+    other workers. Each fetched map is passed to ``adopt``.
     """
 
     async def fetch(address: str) -> None:

@@ -16,7 +16,9 @@ _LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 async def locate_neighbor(
     address: str, coordinator: Coordinator, pool: ConnectionPool, cluster: ClusterConfig
 ) -> str | None:
-    """Return where the member that advertises ``address`` listens, or None unless it is on this host.
+    """Return the local address to which the gateway should forward a connection for ``address``.
+
+    The result is None unless ``address`` belongs to a member of the cluster on this host.
 
     A member may register any address, such as that of a database on this machine. So an address counts
     only if that member has answered the handshake there.

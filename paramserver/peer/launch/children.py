@@ -67,7 +67,10 @@ class Child:
             os.write(self._lifeline, line)
 
     def close_lifeline(self) -> None:
-        """Tell the child to exit, without draining. Idempotent."""
+        """Close the pipe that keeps the child alive, so that it exits without draining.
+
+        Idempotent.
+        """
         if self._lifeline >= 0:
             os.close(self._lifeline)
             self._lifeline = -1
@@ -86,7 +89,7 @@ def read_tail(log: Path, offset: int = 0) -> str:
 
 
 def stop_children(children: Collection[Child], grace: float = STOP_TIMEOUT) -> None:
-    """Close the children's lifelines, and kill those that still run after ``grace`` seconds."""
+    """Tell child processes to exit, and kill those that still run after ``grace`` seconds."""
     for child in children:
         child.close_lifeline()
     try:

@@ -43,7 +43,10 @@ class PeerCommand:
     gpus: float = 0.0
 
     def with_options(self, *options: str) -> list[str]:
-        """Return the arguments with ``options`` inserted before any ``--``, which starts a script."""
+        """Return the command's arguments with ``options`` added.
+
+        The options are inserted before any ``--``, because the arguments after it belong to a script.
+        """
         at = self.arguments.index("--") if "--" in self.arguments else len(self.arguments)
         return [*self.arguments[:at], *options, *self.arguments[at:]]
 
@@ -57,7 +60,7 @@ class PeerCommand:
 
     @classmethod
     def decode(cls, text: str) -> PeerCommand:
-        """Return the command that `encode` wrote."""
+        """Parse a command from the JSON text that `encode` returns."""
         module, arguments, environment = json.loads(text)
         return cls(module, tuple(arguments), environment)
 

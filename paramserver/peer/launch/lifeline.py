@@ -36,7 +36,9 @@ SHUTDOWN_TIMEOUT = 2.0
 
 
 def read_bootstrap_info(fd: int) -> BootstrapInfo:
-    """Read the first line of the lifeline ``fd``, blocking until the launcher writes or exits.
+    """Read the cluster's address and secret, which the launcher sends over the pipe ``fd``.
+
+    The call blocks until the launcher writes them or exits.
 
     Raises:
         TryAgain: The launcher exited.

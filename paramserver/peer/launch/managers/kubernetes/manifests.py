@@ -26,7 +26,10 @@ FINISHED_TTL = 15
 
 
 def group_peers(names: Sequence[str]) -> list[list[str]]:
-    """Split peers into Jobs. Peers ``x-0`` to ``x-N`` share a Job, as they differ only by index."""
+    """Group peer names so that each group can be started by one Kubernetes Indexed Job.
+
+    The peers ``x-0`` to ``x-N`` form one group, because they differ only by their index.
+    """
     groups: dict[str, list[str]] = {}
     for name in names:
         prefix, _, index = name.rpartition("-")
@@ -152,7 +155,10 @@ def peer_requests(job: LaunchJob, peer: str) -> dict[str, int]:
 
 
 def secret_manifest(owner: Manifest, bootstrap: BootstrapInfo) -> Manifest:
-    """Return the Secret of the created Job ``owner``. The garbage collector deletes it with the Job."""
+    """Return the manifest of the Kubernetes Secret that passes ``bootstrap`` to a Job's pods.
+
+    ``owner`` is the Job, which must already exist. Kubernetes deletes the Secret together with it.
+    """
     metadata = owner["metadata"]
     name = metadata["name"]
     reference = {"apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": metadata["uid"]}

@@ -163,7 +163,7 @@ def _quiet_settings(*, local: bool) -> Iterator[None]:
 
 
 def summarize(error: BaseException) -> str:
-    """Return the start of one of Ray's messages as one line."""
+    """Shorten an error of Ray to one line of at most 300 characters, for a message to the user."""
     return " ".join(str(error).split())[:300] or type(error).__name__
 
 

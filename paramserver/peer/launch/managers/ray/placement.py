@@ -37,7 +37,7 @@ class RayNode:
 
 
 def count_slots(resources: Resources, need: Resources) -> int:
-    """Return how many peers fit on one node."""
+    """Return how many peers that each require ``need`` fit on a node with ``resources``."""
     counts = []
     for name, amount in need.items():
         have = resources.get(name, 0.0) + EPSILON

@@ -32,7 +32,11 @@ from paramserver.peer.launch.managers.slurm.nodes import (
 MIN_QUERY_INTERVAL, MAX_QUERY_INTERVAL = 1.0, 30.0
 """The seconds between calls of ``squeue``, which grow while no job changes its state."""
 SPREAD_TIMEOUT = 20.0
-"""Seconds for which a job waits for its own half of the nodes, before it takes any node."""
+"""Seconds for which a queued job is restricted to half of the nodes, in order to spread the peers over
+several hosts.
+
+After that it may run on any node.
+"""
 MAX_EXCLUDE_LENGTH = 100_000
 """The longest list of nodes to pass to ``--exclude``. Linux limits one argument to 128 KiB."""
 BOOTSTRAP_FILE = "bootstrap.json"
@@ -70,7 +74,10 @@ def parse_queue(output: str) -> dict[str, PeerStatus]:
 
 
 def query_interval(unchanged: float) -> float:
-    """Return the seconds until the next query, when nothing changed for ``unchanged`` seconds."""
+    """Return the seconds to wait before polling Slurm's queue again.
+
+    The interval grows with ``unchanged``, the seconds for which no job has changed its state.
+    """
     return min(max(unchanged / 4, MIN_QUERY_INTERVAL), MAX_QUERY_INTERVAL)
 
 

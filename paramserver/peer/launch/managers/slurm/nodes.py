@@ -43,7 +43,7 @@ class SlurmNode:
 
 
 def megabytes(job: LaunchJob) -> int | None:
-    """Return the memory to reserve per peer in Slurm's unit, if any."""
+    """Return the memory to reserve per peer in MiB, rounded up, or None if it is not configured."""
     size = job.config.memory
     return -(-size >> 20) if size is not None else None
 
@@ -56,7 +56,7 @@ def count_gpus(gres: str) -> int:
 
 
 def list_nodes(*selection: str) -> list[SlurmNode]:
-    """Return the nodes that some options of ``sinfo`` select, including those that are down."""
+    """Return the Slurm nodes that match the ``sinfo`` options ``selection``, even if they are down."""
     output, _ = call(["sinfo", "--noheader", "--Node", "--format=%N|%o|%c|%m|%G", *selection])
     rows = re.findall(r"(?m)^(.+)\|(.*)\|(\d+)\|(\d+)\|(.*)$", output)
     nodes = [SlurmNode(n, a, int(cpus), int(size), count_gpus(g)) for n, a, cpus, size, g in rows]

@@ -27,7 +27,10 @@ LAUNCHER_TIMEOUT = 60.0
 def encode_request(
     command: PeerCommand, bootstrap: BootstrapInfo, host: str, port: int, token: str
 ) -> bytes:
-    """Encode the argument of `run_peer`. The launcher listens on ``host`` and ``port``."""
+    """Encode what a Spark task needs to run a peer, as the ``request`` of `run_in_foreground`.
+
+    The task reports to the launcher at ``host`` and ``port``, and identifies itself with ``token``.
+    """
     return json.dumps([command.encode(), bootstrap.encode().decode(), host, port, token]).encode()
 
 

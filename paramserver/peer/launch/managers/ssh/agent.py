@@ -67,7 +67,10 @@ class RequestError(Exception):
 
 
 class Agent:
-    """Serves the driver on standard input and output."""
+    """The process on an SSH host that installs packages and runs peers on the driver's behalf.
+
+    It exchanges messages with the driver over its standard input and output.
+    """
 
     def __init__(self) -> None:
         self._python = sys.executable

@@ -24,7 +24,10 @@ MAX_ENTRIES = 16
 
 
 class Cache:
-    """The cache in the directory ``root``, whose unused entries are evicted beyond ``limit`` bytes."""
+    """An SSH host's cache of installed software, with one subdirectory of ``root`` per entry.
+
+    Entries that are not in use are deleted when the cache exceeds ``limit`` bytes.
+    """
 
     def __init__(self, root: Path, limit: int) -> None:
         self._root = root
@@ -32,7 +35,9 @@ class Cache:
         self._held = contextlib.ExitStack()
 
     def use(self, name: str, build: Callable[[Path, int], None]) -> Path:
-        """Return an entry's directory, which is safe from eviction until `close` is called.
+        """Return the directory of a cache entry, building it first if it is missing.
+
+        No process deletes the entry until `close` is called.
 
         Args:
             name: The entry's name, which must identify its content.

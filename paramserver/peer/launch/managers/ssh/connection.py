@@ -52,7 +52,10 @@ PROGRESS_INTERVAL = 10.0
 MAX_LINE_BYTES = 1 << 20
 MAX_ERROR_CHARS = 8192
 PYTHONS = (f"python3.{sys.version_info.minor}", "python3", "python3.13", "python3.12", "python3.11")
-"""The programs to look for. The driver's packages most likely exist for the driver's version."""
+"""The names of the Python executables to try on a host, in order.
+
+The driver's Python version comes first, because the driver's packages are most likely to exist for it.
+"""
 
 _LOADER = f"""
 import json, sys, types
@@ -66,7 +69,10 @@ module.Agent().serve(message["timeout"])
 
 
 def login_script(python: str | None) -> str:
-    """Return the shell script that starts the loader with ``python``, or with any suitable Python."""
+    """Return the shell script that starts Python on an SSH host, ready to receive the agent's code.
+
+    The script uses the interpreter ``python`` if given, and otherwise searches the host's PATH.
+    """
     if python is None:
         candidates = shlex.join(dict.fromkeys(PYTHONS))
         error = "it has no Python 3.11 or newer on its PATH: install one, or set launch.ssh.python"
@@ -124,9 +130,10 @@ def log_in(
 
 
 class AgentConnection:
-    """The driver's end of a login. One thread uses it, and must keep calling `receive`.
+    """The driver's SSH connection to the `Agent` on one host.
 
-    Its methods raise the same errors as `log_in`. Their messages call the host "it".
+    Only one thread may use it, and that thread must keep calling `receive`. The methods raise the same
+    errors as `log_in`. The error messages refer to the host as "it", so the caller must add its name.
 
     Attributes:
         noise: The first line that the host's shell profile has printed, or "".
@@ -154,7 +161,7 @@ class AgentConnection:
         self.silence = 0.0
 
     def start_agent(self, python: str | None, timeout: float) -> None:
-        """Send the agent, and wait until it runs; see `log_in`."""
+        """Send the agent's source code to the host, and wait until the agent runs; see `log_in`."""
         self._unsent += login_script(python).encode()
         self.wait_for("loading")
         names = [module.__name__ for module in (operating_system, cache, agent)]
@@ -165,7 +172,10 @@ class AgentConnection:
         self._has_agent, self._timeout = True, timeout
 
     def send(self, kind: str, **values: object) -> None:
-        """Queue a message, which `receive` then writes."""
+        """Queue a message for the agent.
+
+        It is transmitted during the following calls of `receive`.
+        """
         self._unsent += json.dumps({"kind": kind, **values}).encode() + b"\n"
 
     def receive(self) -> Message | None:
@@ -190,7 +200,7 @@ class AgentConnection:
         return message
 
     def wait_for(self, kind: str) -> Message:
-        """Return the next message of a kind, and discard those before it."""
+        """Wait for the agent's next message of type ``kind``, discarding any other messages."""
         while True:
             if (message := self.receive()) is not None and message["kind"] == kind:
                 return message
@@ -230,7 +240,9 @@ class AgentConnection:
     def prepare(
         self, packages: Packages, config: SshConfig, report: Callable[[str], None]
     ) -> dict[str, str | None]:
-        """Have the host provide paramserver and ``packages``, and ``report`` its progress.
+        """Install paramserver and ``packages`` on the host, passing lines of progress to ``report``.
+
+        If ``config.python`` names an existing Python, the packages are only looked up there.
 
         Returns:
             With ``config.python``, the host's version of each package, or None if it has none.

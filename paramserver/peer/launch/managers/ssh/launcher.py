@@ -52,7 +52,7 @@ class SshLauncher:
         self._serving: list[Future[None]] = []
 
     def connect(self) -> str:
-        """Return the address that the survey has found, or the loopback address for tunnels."""
+        """Return this machine's address as the hosts see it, or loopback if they use SSH tunnels."""
         return self._plan.driver or LOOPBACK
 
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
@@ -79,7 +79,7 @@ class SshLauncher:
         return self._hosts[self._plan.placement[name]].output.get(name, "")
 
     def stop(self) -> None:
-        """End all logins, whereupon the agents end their peers."""
+        """Close all SSH connections, which makes the agent on each host stop its peers."""
         self._stop.set()
         self._threads.shutdown()
 

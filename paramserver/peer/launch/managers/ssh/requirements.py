@@ -209,11 +209,19 @@ def _versions(wanted: Iterable[Requirement], overridden: Collection[str]) -> Map
 
 
 def essential_packages() -> set[str]:
-    """Return paramserver's dependencies and the frameworks. Any other import may be optional."""
+    """Return the packages whose absence from a host is an error, if the run requires them.
+
+    They are paramserver's dependencies and the supported frameworks. Any other package that a script
+    imports may be optional.
+    """
     return _extra_packages(ADAPTERS)
 
 
 def missing_requirements(packages: Packages, installed: Mapping[str, str | None]) -> list[str]:
-    """Return the requirements of every kind of machine whose ``installed`` version is None."""
+    """Return the names of the required packages that a host reports as not installed.
+
+    ``installed`` has None for each such package. Requirements with an environment marker are skipped,
+    because they may not apply to that host.
+    """
     wanted = [one for one in map(Requirement, packages.requirements) if one.marker is None]
     return [one.name for one in wanted if installed.get(canonicalize_name(one.name), "") is None]

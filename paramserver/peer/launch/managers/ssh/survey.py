@@ -21,7 +21,7 @@ from paramserver.peer.launch.managers.ssh.wheel import own_wheel
 
 @dataclass(frozen=True, slots=True)
 class SurveyedHost:
-    """A host that is ready, or that may be once it answers.
+    """What the driver has found out about one SSH host before starting peers on it.
 
     Attributes:
         name: Its entry in ``launch.ssh.hosts``.

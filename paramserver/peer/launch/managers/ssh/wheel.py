@@ -34,7 +34,10 @@ class Wheel:
 
 @cache
 def own_wheel() -> Wheel:
-    """Return paramserver's wheel. It is read once, so that a host that joins late gets the same."""
+    """Package the running copy of paramserver as a wheel, to be installed on the SSH hosts.
+
+    The result is cached, so a host that joins late gets the same code even if the files were edited.
+    """
     files: dict[str, bytes] = {}
     for package in PACKAGES:
         files |= package_files(package)
