@@ -72,7 +72,9 @@ class StorageCalls:
         return table_log(self.storage, stored.folder)
 
     async def run(self, call: Callable[..., T], *arguments: object, size: int = 0) -> T:
-        """Return the result of a blocking call, which transfers ``size`` bytes.
+        """Run a blocking storage call on a thread, with a timeout, and return its result.
+
+        ``size`` is the number of bytes that the call transfers, which lengthens the timeout.
 
         Raises:
             StorageFailed: The storage is full or unreachable, or did not respond in time.
@@ -89,5 +91,8 @@ class StorageCalls:
             raise OutOfMemory(f"out of memory while using {location}: add a shard") from None
 
     def close(self) -> None:
-        """Let the threads exit once their calls return."""
+        """Shut down the storage threads.
+
+        Each exits once its current call has returned.
+        """
         self._threads.shutdown(wait=False, cancel_futures=True)

@@ -119,7 +119,7 @@ class LogListing(NamedTuple):
 
     @property
     def newest(self) -> LogPosition | None:
-        """The position of the newest checkpoint that has not been given up, if there is one."""
+        """The position of the newest checkpoint that is not marked as damaged, or None."""
         return next((one for one in self.checkpoints if one not in self.damaged), None)
 
 
@@ -135,7 +135,11 @@ def _version_numbers(keys: Iterable[str], listing: LogListing) -> dict[int, LogP
 
 
 class CheckpointLog:
-    """The checkpoints in ``directory``. Every method may also raise the errors of `Directory`."""
+    """The ordered log of one table's or run's checkpoints, stored in ``directory``.
+
+    Use it to commit, list, read and delete checkpoints. Every method blocks, and may also raise the
+    errors of `Directory`.
+    """
 
     def __init__(self, directory: Directory) -> None:
         self.directory = directory
@@ -164,15 +168,16 @@ class CheckpointLog:
         )
 
     def orphans(self) -> list[str]:
-        """Return the folders of checkpoints whose records the log has lost, the oldest first.
+        """Return the checkpoint folders whose manifests were lost from the log, the oldest first.
 
-        A folder without a record may just be unfinished. But a writer starts a folder only at the
-        log's next position, so a folder beyond that proves a loss. A log without any checkpoint still
-        has all its seals, so it must also have one for each earlier folder.
+        A folder without a manifest may just be unfinished. But a writer starts a folder only at the
+        log's next position, so a folder at a later position proves a loss. If the log has no checkpoint
+        at all, each folder at an earlier position must have a seal, and a missing seal proves a loss
+        too.
 
         For example, a writer that was killed during its first checkpoint leaves the seal 0-0 and the
-        folder 1-0, which is no orphan. If ``log/`` is then deleted, the next position is 0-0, and
-        nothing shows any more that the folder was not committed.
+        folder 1-0, which is not an orphan. If ``log/`` is then deleted, the next position is 0-0. The
+        folder is now reported, because it may have been committed.
         """
         # The folders are listed first, so that those of a live writer are never ahead of the log.
         keys, listing = self.directory.list(""), self.listing()
@@ -191,7 +196,9 @@ class CheckpointLog:
         )
 
     def open(self, segment: int) -> LogListing:
-        """Seal all segments before ``segment``, and return the state of the log.
+        """Take over the log as the writer of ``segment``, and return the state of the log.
+
+        All earlier segments are sealed, so that their writers can no longer commit.
 
         Raises:
             Fenced: Another writer has started a later segment.
@@ -321,11 +328,14 @@ class CheckpointLog:
         return BadCheckpoint(f"{self.location}/{key} is damaged ({reason})", file=key)
 
     def give_up(self, position: LogPosition) -> None:
-        """Record that a checkpoint is damaged, so that `collect` keeps another one in its place."""
+        """Mark a checkpoint as damaged, so that `collect` keeps another checkpoint in its place."""
         self.directory.create(f"log/{position}.damaged", b"")
 
     def supersede(self, position: LogPosition) -> None:
-        """Record that the later checkpoints do not descend from this one, so none falls back to it."""
+        """Mark a checkpoint as abandoned, because the run was continued from an older one.
+
+        A restore never falls back to such a checkpoint.
+        """
         self.directory.create(f"log/{position}.superseded", b"")
 
     def _is_complete(self, manifest: Manifest) -> bool:
@@ -335,7 +345,10 @@ class CheckpointLog:
         return all(sizes.get(key) == size for key, size in expected if key.startswith(own))
 
     def last_version(self) -> int:
-        """Return the highest number that a version may have had, even a damaged one; 0 if none."""
+        """Return the highest version number that a follow run may have used in this log, or 0.
+
+        Damaged versions count too, so that a number is never used twice.
+        """
         listing = self.listing()
         numbers = _version_numbers(self.directory.list(""), listing)
         for summary in self._summarize(listing.checkpoints).values():  # their folders may be lost

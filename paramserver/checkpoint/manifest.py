@@ -44,7 +44,7 @@ class SavedRun(FrozenModel):
 
 
 class Version(FrozenModel):
-    """The record of a checkpoint that a run has taken at the end of a file of data.
+    """The metadata of a follow run's version: the checkpoint taken after it has learned a file.
 
     Attributes:
         number: Set by the commit. It starts at 1 and only rises, also after a fallback or a rollback.
@@ -66,7 +66,7 @@ class Version(FrozenModel):
 
 
 class Manifest(FrozenModel):
-    """A complete checkpoint.
+    """The description of a complete checkpoint, which lists all its files with their hashes.
 
     Attributes:
         table: The table's name.
@@ -144,7 +144,10 @@ class Manifest(FrozenModel):
         return {f"{folders[name]}/{name}": file.size for name, file in self.files.items()}
 
     def flattened(self) -> Manifest:
-        """Return the manifest for a copy that has all files in its own folder."""
+        """Return the manifest for a self-contained copy of this checkpoint.
+
+        In that copy, the files that were inherited from earlier checkpoints are in its own folder.
+        """
         slices = tuple(
             stored._replace(files=[file._replace(age=0) for file in stored.files])
             for stored in self.slices

@@ -58,11 +58,12 @@ class StoredSlice(NamedTuple):
 
 
 class Increment(NamedTuple):
-    """A request for the rows that have changed since the checkpoint with the folder ``parent``.
+    """A request to checkpoint only the rows that have changed since an earlier checkpoint.
 
-    ``inherited`` is the number of files of rows that each slice takes over from that checkpoint. If it
-    is None, a new chain starts, and the increment follows a full copy. A primary that does not know a
-    slice's changes writes only a full copy.
+    ``parent`` is the folder of that checkpoint, and ``inherited`` is the number of its files of rows
+    that each slice reuses. If ``inherited`` is None, no file is reused: the shard writes all rows, and
+    then also the changed ones. A primary that does not know which rows have changed writes only all
+    rows.
     """
 
     parent: Folder
@@ -209,7 +210,10 @@ class ReportCheckpoints(RequestMessage[Acknowledged]):
 
 
 class Holder(NamedTuple):
-    """A shard's record in the storage; see `paramserver.checkpoint.tables.holders`.
+    """A shard's note in ``cluster.storage`` that it is alive and has durable tables in memory.
+
+    A restarted cluster waits for such shards before it restores a table, because they may have newer
+    pushes than the checkpoint; see `paramserver.checkpoint.tables.holders`.
 
     Attributes:
         name: The shard's name.
@@ -227,7 +231,7 @@ class Holder(NamedTuple):
 
     @property
     def member(self) -> Member:
-        """The shard, as a cluster map names it."""
+        """The shard's name, incarnation and address, as a `Member` of a cluster map."""
         return Member(name=self.name, incarnation=self.incarnation, address=self.address)
 
 
@@ -274,7 +278,9 @@ class RelayFile(RequestMessage[Acknowledged]):
 
 @message(249)
 class LoadSlices(RequestMessage[TransferStatus]):
-    """Make a primary load the ``slices`` of a run from their ``stored`` files, and replicate them.
+    """Ask a primary to load a run's ``slices`` from the checkpoint files in ``stored``.
+
+    The primary also replicates them to its backups.
 
     Slices that have weights are skipped. Repeat the request to keep waiting. ``chain`` has the folders
     of inherited files, as in the manifest. `WriteSlices` describes the other attributes.

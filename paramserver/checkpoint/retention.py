@@ -46,7 +46,11 @@ class Summary(NamedTuple):
 
 
 def independent(checkpoints: Sequence[Summary]) -> Summary | None:
-    """Return the first of the ``checkpoints``, newest first, that shares no file with the newest."""
+    """Return the latest checkpoint that shares no file with the newest one, or None.
+
+    That is the checkpoint to fall back to if a shared file is damaged. ``checkpoints`` must be sorted
+    newest first.
+    """
     for older in checkpoints[1:]:
         if older.sizes.keys().isdisjoint(checkpoints[0].sizes):
             return older
@@ -54,9 +58,10 @@ def independent(checkpoints: Sequence[Summary]) -> Summary | None:
 
 
 def retained(checkpoints: Sequence[Summary], keep: Retention) -> list[Summary]:
-    """Return those of the intact ``checkpoints``, newest first, that must stay; some may repeat.
+    """Return the checkpoints that garbage collection must keep; the list may have duplicates.
 
-    One of them shares no file with the newest, so that no damaged file can take all of them.
+    ``checkpoints`` are the intact ones, newest first. If ``keep`` asks for more than one, the result
+    also has the `independent` checkpoint, if any, so that one damaged file cannot ruin them all.
     """
     kept = [*checkpoints[: keep.checkpoints]]
     if keep.checkpoints > 1 and (spare := independent(checkpoints)) is not None:

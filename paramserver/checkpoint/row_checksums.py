@@ -17,20 +17,21 @@ PAGE_BYTES = 8192
 
 
 def page_rows(dim: int) -> int:
-    """Return the number of rows of ``dim`` weights in a page; the last page may have fewer."""
+    """Return how many rows of ``dim`` weights form a page, the unit that has its own checksum."""
     return max(PAGE_BYTES // (KEY_BYTES + 4 * dim), 1)
 
 
 def page_count(rows: int, dim: int) -> int:
-    """Return the number of pages of a table."""
+    """Return the number of checksummed pages in a sparse table of shape [rows, dim]."""
     return -(-rows // page_rows(dim))
 
 
 def dense_checksum(metadata: Mapping[str, str]) -> int | None:
-    """Return the number that ties rows to their model's dense weights, if those have a checksum.
+    """Return a 64-bit hash of the dense weights' checksum in a model file's ``metadata``, or None.
 
-    Without it, a file that ``scp`` has overwritten up to its rows would be intact in every part, and
-    yet answer with the dense weights of one model and the rows of another.
+    It is stored with the rows, to detect a file that has the dense weights of one model and the rows of
+    another. That happens while ``scp`` overwrites a file, and each part would still match its own
+    checksum.
     """
     checksum = metadata.get("checksum")
     return None if checksum is None else xxhash.xxh3_64_intdigest(checksum.encode(errors="replace"))

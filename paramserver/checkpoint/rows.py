@@ -56,7 +56,7 @@ def checksums_tensor(table: str) -> str:
 
 
 def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
-    """Return the tensors that store a sparse table."""
+    """Describe a model file's tensors for a sparse table's keys, weights and checksums."""
     return {
         keys_tensor(table): TensorInfo("U64", (rows,)),
         weights_tensor(table): TensorInfo("F32", (rows, dim)),
@@ -65,7 +65,7 @@ def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
 
 
 class RowWriter:
-    """Fills the `row_tensors` of a table of ``rows`` rows, from blocks of any size."""
+    """Writes a sparse table with ``rows`` rows into a model file, one block of any size at a time."""
 
     def __init__(self, writer: TensorWriter, table: str, rows: int, dim: int) -> None:
         self._writer, self._table, self._left = writer, table, rows

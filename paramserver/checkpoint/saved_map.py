@@ -25,12 +25,15 @@ MAX_BYTES = 1 << 20
 
 
 def coordinator_directory(state: Directory, cluster: str, address: str) -> Directory:
-    """Return the folder of the coordinator at ``address``, in a ``state`` that machines may share."""
+    """Return the folder in ``state`` where the coordinator at ``address`` saves its cluster map.
+
+    The path includes the address, because several machines may share ``state``.
+    """
     return state.sub(f"{cluster}/{quote(address.replace(':', '-'), safe='')}")
 
 
 def read_saved_map(directory: Directory) -> ClusterMap | None:
-    """Return the copy in ``directory``, or None if it is missing or damaged.
+    """Return the cluster map that is saved in ``directory``, or None if it is missing or damaged.
 
     Raises:
         StorageFailed: The directory cannot be read.
@@ -46,7 +49,7 @@ def read_saved_map(directory: Directory) -> ClusterMap | None:
 
 
 def write_saved_map(directory: Directory, cluster_map: ClusterMap) -> None:
-    """Replace the copy in ``directory``. Raises `StorageFailed` if that fails."""
+    """Save a cluster map in ``directory``, replacing the previous one, or raise `StorageFailed`."""
     directory.write(FILE, FORMAT.encode({"map": cluster_map.dump()}))
 
 

@@ -131,7 +131,11 @@ class CheckpointService:
                 self._outage = []
 
     def begin_shutdown(self) -> None:
-        """Record that this peer is about to exit. From now on, paused tables stay paused on it."""
+        """Record that this peer is about to exit; call this before `save`.
+
+        From now on, a table that stops accepting pushes for its last checkpoint does not resume on this
+        peer.
+        """
         self._writer.shutting_down = True
 
     async def save(self, tables: Iterable[str]) -> None:
@@ -139,7 +143,10 @@ class CheckpointService:
         await asyncio.gather(*map(self._save, tables))
 
     async def release(self) -> None:
-        """Let a restarted cluster restore this shard's tables without waiting for it, after `save`."""
+        """Record in the storage that this shard no longer holds tables; call this after `save`.
+
+        A restarted cluster can then restore the tables without waiting for this shard.
+        """
         await self._record.release()
 
     async def _save(self, name: str) -> None:

@@ -68,7 +68,7 @@ _ENTRIES, _TEXTS = TypeAdapter(dict[str, _Entry]), TypeAdapter(dict[str, str])
 
 
 class TensorFile:
-    """An open safetensors file, of which all reads return the same version or raise. Thread-safe.
+    """A thread-safe reader of a safetensors file, which raises an error if the file is modified.
 
     It stays readable if the file is deleted, or replaced by a rename.
 

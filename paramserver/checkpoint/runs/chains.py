@@ -22,16 +22,24 @@ from paramserver.errors import BadCheckpoint
 from paramserver.shard import WEIGHTS_TENSOR, is_absent, store_widths
 
 MAX_INCREMENTS = 50
-"""The most checkpoints that follow a full copy. It bounds what one damaged file can take with it."""
+"""The most incremental checkpoints that may follow a full one.
+
+It limits how many checkpoints one damaged file can make unusable.
+"""
 MAX_INCREMENT_FILES = 2000
-"""The number of its increments' files at which a chain ends, because each manifest lists them all."""
+"""Once the incremental checkpoints since the last full one have this many files, the next checkpoint is
+a full one.
+
+The limit keeps manifests small, because each lists all those files.
+"""
 
 
 def can_extend(manifest: Manifest) -> bool:
-    """Return True if a checkpoint's chain is short enough for another increment.
+    """Return True if the checkpoint after ``manifest`` may be incremental instead of full.
 
-    A chain also ends once its increments have as many bytes as its full copy, which bounds both its
-    storage and the time of a restore.
+    A full checkpoint is needed once `MAX_INCREMENTS` or `MAX_INCREMENT_FILES` is reached, or once the
+    increments have as many bytes as the last full copy. That bounds both the storage and the time of a
+    restore.
     """
     files = [file for stored in manifest.slices for file in stored.files[1:]]
     increments = [file.size for file in files if file.layer]
@@ -42,9 +50,10 @@ def can_extend(manifest: Manifest) -> bool:
 def extend(
     parent: Manifest, written: Sequence[StoredSlice]
 ) -> tuple[list[StoredSlice], tuple[str, ...]]:
-    """Return the slices and the `Manifest.chain` of a checkpoint that continues ``parent``'s chain.
+    """Return `Manifest.slices` and `Manifest.chain` for an incremental checkpoint after ``parent``.
 
-    Of the slices that the shards have ``written``, those without an increment are full copies.
+    ``written`` lists the files that the shards have just written. A slice that was written as an
+    increment also gets its files of rows from ``parent``. Any other slice is a full copy already.
     """
     slices = []
     for old, new in zip(parent.slices, written, strict=True):
@@ -91,7 +100,11 @@ def read_rows(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
 
 
 def read_increment(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
-    """Yield the records that a checkpoint's own increment has for a store; raises like `read_rows`."""
+    """Yield the records of a row store that have changed since the previous checkpoint.
+
+    Slices that were saved without an increment yield nothing. The arguments and errors are those of
+    `read_rows`.
+    """
     for index, stored in enumerate(checkpoint.manifest.slices):
         last = stored.files[-1]
         if last.layer and not last.age:

@@ -96,7 +96,10 @@ class Checkpointer:
         self.relays_next = False
 
     def close(self) -> None:
-        """Let the threads exit."""
+        """Shut down the threads that access the storage.
+
+        Call this when the attempt has ended.
+        """
         self._calls.close()
 
     async def save(
@@ -271,7 +274,7 @@ class Checkpointer:
         return slices
 
     def new_export(self) -> ModelExport:
-        """Return an empty export of the run's table, for `export_snapshot` or `export_checkpoint`."""
+        """Return a `ModelExport` in which `export_snapshot` or `export_checkpoint` collects weights."""
         return ModelExport(self._spec.table, self._scratch, self._calls)
 
     async def export_snapshot(self, snapshot: Snapshot, export: ModelExport) -> None:
@@ -281,7 +284,7 @@ class Checkpointer:
     async def export_checkpoint(
         self, checkpoint: Checkpoint, export: ModelExport, *, rows: bool = True
     ) -> None:
-        """Read the weights of a checkpoint; raise `BadCheckpoint` if it is damaged."""
+        """Read a checkpoint's weights into ``export``; raise `BadCheckpoint` if it is damaged."""
         await export.read_from(checkpoint, rows=rows)
 
     async def restore(self, checkpoint: Checkpoint) -> None:
@@ -303,7 +306,11 @@ class Checkpointer:
     async def warm_start(
         self, weights: Floats, rows: Mapping[str, MappedRows], state: OptimizerState | None
     ) -> None:
-        """Start the run from the given weights (float32 [size]) and rows, and their ``state``."""
+        """Load a trained model into the shards, and start the run from it.
+
+        ``weights`` is float32 [size], and ``rows`` has the sparse tables by name. ``state`` is the
+        optimizer state to continue with, or None to start it afresh.
+        """
         state = state or OptimizerState()
         start = await self._calls.run(WarmStart, self._spec.table, weights, rows, state)
         await self._load(start.slices, "model", None, partial(self._calls.run, start.read))

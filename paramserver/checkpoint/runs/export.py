@@ -67,7 +67,7 @@ class ModelExport:
         await self._calls.run(lambda: self._add(index, number, decode(b"".join(pieces))))
 
     async def read_from(self, checkpoint: Checkpoint, *, rows: bool) -> None:
-        """Collect the dense weights of a checkpoint, and its ``rows`` if that is True."""
+        """Read a checkpoint's dense weights into this export, and its rows if ``rows`` is True."""
         manifest, run = checkpoint.manifest, self._calls.run
         for index, stored in enumerate(manifest.slices):
             content = await run(checkpoint.read_slice_file, index, 0, size=stored.files[0].size)
@@ -127,7 +127,11 @@ class ModelExport:
             add_rows(dense, rows, path)
 
     def row_files(self, store: int) -> Iterator[tuple[tuple[int, int], SliceFile]]:
-        """Yield the slice's index, the number and the entry of each file of a store, in key order."""
+        """Yield ((slice index, file number), entry) for each collected file of one sparse table.
+
+        ``store`` is the table's position in `TableSpec.sparse_tables`. The files come in the order of
+        their keys, and `read_rows` reads them.
+        """
         for index, stored in enumerate(self.slices):
             for number, file in enumerate(stored.files):
                 if number and file.store == store:

@@ -32,7 +32,10 @@ _DENSE, _STEPS = "state.", "steps."
 
 @dataclass(frozen=True, slots=True)
 class OptimizerState:
-    """The optimizers' state, the rows' ages and the admission counts. All calls block.
+    """The training state, apart from weights, that a warm start takes over from an earlier run.
+
+    It consists of the optimizers' state, and of the ages and counts by which rows expire and are
+    admitted. All methods block.
 
     Attributes:
         dense: The arrays of the dense optimizer, each float32 [size]; empty if it starts over.
@@ -108,14 +111,15 @@ class OptimizerState:
         add_rows(path, self.rows)
 
     def dense_tensors(self, span: slice) -> dict[str, Floats]:
-        """Return the state of some dense weights, under the names that it has in a slice's file."""
+        """Return the optimizer state of the dense weights ``span``, as tensors for a slice's file."""
         return {f"{_DENSE}{index}": array[span] for index, array in enumerate(self.dense)}
 
     def records(self, name: str, spec: RowsSpec, block: RowBlock) -> Floats:
-        """Return the records, float32 [n, width], of the model's rows ``block`` in table ``name``.
+        """Combine a model's rows ``block`` of the sparse table ``name`` with their saved state.
 
-        The model may be the best one of its run, and so older than the checkpoint. A row that the
-        checkpoint lacks has then expired in between, and stays expired.
+        The result is float32 [n, width], as a shard stores it. The model may be the best one of its
+        run, and so older than the checkpoint. A row that the checkpoint lacks has then expired in
+        between, and stays expired.
         """
         ids, state = ids_of(block.keys), self.rows.get(f"{name}/state")
         records = warm_records(spec, block)
@@ -136,7 +140,7 @@ class OptimizerState:
         return self.rows.get(f"{name}/counters")
 
     def continued(self, spec: TableSpec) -> TableSpec:
-        """Return the new run's table, with optimizers that go on counting their steps."""
+        """Return ``spec`` with each optimizer's ``initial_step`` taken from the earlier run."""
         rows = {
             name: table.model_copy(update={"initial_step": self.steps.get(name, 0)})
             for name, table in spec.rows.items()

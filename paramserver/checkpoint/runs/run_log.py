@@ -31,7 +31,7 @@ from paramserver.errors import BadCheckpoint, Fenced, LockLost, StorageFailed
 
 
 def digest_of(path: Path) -> FileDigest:
-    """Return the digest that a manifest would list for a local file."""
+    """Return the size and the BLAKE3 hash of a local file, as a manifest lists them."""
     hasher, size = blake3(), 0
     with path.open("rb") as file:
         while piece := file.read(READ_BYTES):
@@ -69,7 +69,9 @@ class RunLog:
         self.newest: Manifest | None = None
 
     def take_over(self) -> tuple[LogPosition, Manifest | None]:
-        """Fence all earlier drivers, and return what `CheckpointLog.head` does.
+        """Make this driver the log's only writer, in preparation for a checkpoint.
+
+        Returns the position for the new checkpoint and the previous manifest; see `CheckpointLog.head`.
 
         Raises:
             LockLost: A later driver has taken over.
@@ -112,12 +114,17 @@ class RunLog:
         self.newest = manifest
 
     def collect(self, keep: Retention) -> bool:
-        """Collect garbage, and return True if the run has two chains that share no file."""
+        """Delete the checkpoints that ``keep`` does not require.
+
+        Returns True if the run still has a fallback that shares no file with its newest checkpoint.
+        """
         spare = self.checkpoints.collect(max(keep.checkpoints, MIN_KEPT), keep.versions, keep.days)
         return spare is not None and spare.segment >= self._since
 
     def supersede_after(self, start: Checkpoint) -> None:
-        """Mark the checkpoints that earlier drivers took after ``start``, if that is in this log.
+        """Mark as abandoned the checkpoints that earlier drivers took after the checkpoint ``start``.
+
+        Nothing happens if ``start`` is from another log.
 
         Call this once the driver has committed a checkpoint that descends from ``start``.
         """
@@ -134,9 +141,10 @@ class RunLog:
         return self.checkpoints.last_version() + 1
 
     def recommit(self, old: Checkpoint) -> Checkpoint:
-        """Commit a copy of the version ``old`` as the newest, and supersede the checkpoints between.
+        """Roll a follow run back by committing a copy of the version ``old`` as its newest version.
 
-        The copy shares no file with ``old``, so it starts a chain, and ``old`` is its fallback.
+        The checkpoints in between are marked as abandoned. The copy shares no file with ``old``, so a
+        restore can fall back to ``old`` if the copy is damaged.
 
         Args:
             old: A version in this log. The copy gets its `Checkpoint.spec` and its `Checkpoint.run`.

@@ -73,7 +73,7 @@ class Checkpoint:
     def of(
         cls, checkpoints: CheckpointLog, manifest: Manifest, older: Sequence[LogPosition] = ()
     ) -> Checkpoint:
-        """Return the checkpoint that a manifest describes; raise `BadCheckpoint` if it is no run's."""
+        """Build a `Checkpoint` from its manifest; raise `BadCheckpoint` if it is not that of a run."""
         if manifest.run is None:
             raise BadCheckpoint(f"{checkpoints.location} has the checkpoints of a table, not a run")
         home, progress = parse_location(checkpoints.location).parent, manifest.run.progress
@@ -98,11 +98,14 @@ class Checkpoint:
 
     @property
     def version(self) -> Version | None:
-        """The checkpoint's record, if it is a version."""
+        """The checkpoint's `Version` if it is a version of a follow run, and otherwise None."""
         return self.manifest.version
 
     def with_own_state(self) -> Manifest:
-        """Return the manifest with `spec` and `run`, which a caller may have replaced."""
+        """Return a copy of the manifest that has this object's current `spec` and `run`.
+
+        Use it to commit a copy of a checkpoint after changing those settings.
+        """
         run = SavedRun(spec=self.spec, progress=SavedProgress.from_dict(self.run, self.spec))
         return self.manifest.model_copy(update={"spec": self.spec.table, "run": run})
 
@@ -135,13 +138,14 @@ class Checkpoint:
             deque(self.log.stream(folders[name], name, files[name]), maxlen=0)
 
     def with_advice(self, damage: BadCheckpoint) -> BadCheckpoint:
-        """Return the error for ``damage`` to this checkpoint, which names an older one to use."""
+        """Return the error ``damage``, extended with advice on which older checkpoint to use."""
         return _unusable(self.log, {self.position: damage})
 
     def previous(self, damage: BadCheckpoint) -> Checkpoint:
-        """Give this checkpoint up because of ``damage``, and return the newest valid one before it.
+        """Fall back from this damaged checkpoint: return the newest valid checkpoint before it.
 
-        The checkpoints that share the damaged file are given up as well.
+        This checkpoint is marked as damaged, and so are those that share the file that ``damage``
+        names.
 
         Raises:
             BadCheckpoint: There is none.
@@ -172,12 +176,15 @@ def attempt_and_step(folder: str | None) -> tuple[int, int]:
 
 
 def is_ahead(checkpoint: str | None, other: str | None) -> bool:
-    """Return True if the checkpoint of this name has a later attempt or a later step than ``other``."""
+    """Return True if the folder name ``checkpoint`` has a later attempt or step than ``other``."""
     return any(map(int.__gt__, attempt_and_step(checkpoint), attempt_and_step(other)))
 
 
 def run_location(location: Path) -> Path:
-    """Return a run's directory or URL, given that or the location of one or all of its checkpoints."""
+    """Return a run's directory or URL, given a location that the user has named.
+
+    ``location`` may be the run's own, its folder of checkpoints, or the folder of one checkpoint.
+    """
     if _FOLDER.fullmatch(location.name):
         return (
             location.parent.parent if location.parent.name == CHECKPOINTS_DIR else location.parent
@@ -199,14 +206,14 @@ def has_checkpoints(run: Path) -> bool:
 
 
 def has_log(run: Path) -> bool:
-    """Return False if ``run`` is a local path without a folder of checkpoints."""
+    """Return True if a run may have checkpoints: it is at a URL, or has a local folder for them."""
     return isinstance(run, ObjectUrl) or (run / CHECKPOINTS_DIR).is_dir()
 
 
 def refuse_remains(run: Path, *, foreign: bool = False) -> None:
-    """Check that a directory or URL whose log lists no checkpoint has never had one.
+    """Raise an error if a run's directory has checkpoint files although its log lists none.
 
-    A new run would otherwise take the slices of the earlier run for garbage.
+    Call this before starting a new run there, which would delete those files as garbage.
 
     Args:
         run: The run's directory or URL.

@@ -57,7 +57,7 @@ class Snapshot:
 
 
 class Pin(Protocol):
-    """Pins the slices of a run, in place of any that it has pinned before."""
+    """A function that pins a snapshot of a run's slices, replacing the one that it pinned before."""
 
     async def __call__(self, step: int | None, *, overdue: Callable[[], bool] = ...) -> Snapshot:
         """Return a snapshot at the start of the BSP ``step``, or of the current state if that is None.
@@ -202,9 +202,10 @@ class RunSnapshots:
         )
 
     async def take_after(self, step: int, pin: Pin) -> tuple[dict[str, object], Snapshot | None]:
-        """Return what belongs to a script's state after ``step`` steps; raises like `take`.
+        """Take the snapshot that matches the state that a script has saved after ``step`` steps.
 
-        That is the scheduler's state, and the slices of that step if the run's checkpoints have any.
+        Returns the scheduler's state and the pinned slices. The slices are None unless the run has
+        sparse tables. The errors are those of `take`.
         """
         reply = await self._request(TakeSnapshot(run=self.spec.name, ahead=0, committed=step))
         if reply.state is None:

@@ -22,10 +22,10 @@ VersionState = Literal["ok", "undone", "damaged"]
 
 
 class ListedVersion(NamedTuple):
-    """A version's record, its position in the log of checkpoints, and its state.
+    """One entry in the list of a follow run's versions, as `VersionReader.list` returns it.
 
-    A version is "undone" if the run has returned to an older one, and "damaged" if a restore has given
-    it up. The files of a version that is "ok" are verified only when they are read.
+    Its ``state`` is "undone" if the run has rolled back to an older version, and "damaged" if a restore
+    has found it corrupt. The files of a version that is "ok" are verified only when they are read.
     """
 
     version: Version
@@ -49,9 +49,9 @@ class VersionReader:
         self.unreadable: Sequence[BadCheckpoint] = ()
 
     def list(self) -> Sequence[ListedVersion]:
-        """Return the versions, the newest first.
+        """Return the run's versions, the newest first.
 
-        A poll lists the log, and reads only the new manifests and one that it knows.
+        Manifests are cached, so it is cheap to call this repeatedly to watch for new versions.
         """
         if isinstance(self._run, Path) and not has_log(self._run):
             self._records, self.unreadable = {}, ()
@@ -108,10 +108,11 @@ class VersionReader:
         raise UnknownVersion(f"{self._run} has no version {number}: it has {kept}")
 
     def reading(self, checkpoint: Checkpoint) -> contextlib.AbstractContextManager[None]:
-        """Return a context that raises `UnknownVersion` instead of `BadCheckpoint` after a deletion.
+        """Return a context manager for reading the files of a version that the run may delete.
 
-        The run deletes a manifest before its files, so a missing file is damage only if the manifest
-        is still there afterward.
+        If the version is deleted meanwhile, the context raises `UnknownVersion` instead of
+        `BadCheckpoint`. The run deletes a manifest before its files, so a missing file is damage only
+        if the manifest is still there afterward.
         """
         return self._unless_collected(checkpoint.position)
 
@@ -130,7 +131,9 @@ class VersionReader:
         return position not in self._log.listing().checkpoints
 
     def changes(self, held: Checkpoint, new: Checkpoint) -> Sequence[RowBlock] | None:
-        """Return the verified records that turn the rows of ``held`` into those of ``new``.
+        """Return the sparse rows that have changed from the version ``held`` to the version ``new``.
+
+        Use this to update a loaded model without reading all its rows again. The files are verified.
 
         A deleted row has a record that starts with NaN. Rows that have merely expired are not listed:
         the caller finds them by their stamps, with `paramserver.shard.lacks_row`.

@@ -15,7 +15,9 @@ from paramserver.shard import WEIGHTS_TENSOR, counter_stores, store_widths
 
 
 class WarmStart:
-    """The slices of a run that starts from a model. All calls block.
+    """Presents a trained model as the files of a checkpoint, so that the shards can load it.
+
+    All methods block.
 
     Args:
         spec: The run's table.
@@ -56,7 +58,7 @@ class WarmStart:
                     stored.files.append(SliceFile(0, "", store, min(per_file, stop - start)))
 
     def read(self, index: int, number: int, file: SliceFile) -> bytes:
-        """Return the content of a file."""
+        """Build and return the content of file ``number`` of slice ``index`` from the model."""
         if not number:
             span = slice(*self._spec.bounds[index : index + 2])
             tensors = {WEIGHTS_TENSOR: self._weights[span], **self._state.dense_tensors(span)}

@@ -49,7 +49,10 @@ FILE_BYTES = 16 << 20
 
 
 class SliceFiles(Protocol):
-    """The place of one checkpoint's slices. A file is named by its slice's index and its number."""
+    """The interface for reading and writing the files of one checkpoint's slices.
+
+    A file is identified by its slice's index and by its number within that slice.
+    """
 
     async def write(self, index: int, number: int, pieces: Sequence[Content]) -> None:
         """Store a file, whose content is the concatenation of ``pieces``."""

@@ -29,7 +29,11 @@ from paramserver.shard.messages import SliceRef
 T = TypeVar("T")
 
 MIN_RESERVED_SIZE = 1 << 22
-"""Tables with at least this many weights reserve buffers, or page faults would delay a push."""
+"""For a table with at least this many weights, the primaries allocate spare buffers before a
+checkpoint.
+
+Otherwise page faults would delay the pushes during it.
+"""
 
 
 class Primaries:

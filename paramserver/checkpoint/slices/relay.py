@@ -70,9 +70,10 @@ class FileRelay:
         known: Collection[PendingFile],
         has_ended: Callable[[], bool],
     ) -> list[PendingFile]:
-        """Wait until some ``slices`` have pending files that are not ``known``, and return those.
+        """Serve the driver's long poll: return the files of ``slices`` that it has yet to relay.
 
-        The wait also ends when the transfer ``has_ended``, and when the long poll times out.
+        The call waits for a pending file that is not among those ``known`` to the driver. The wait also
+        ends when ``has_ended()`` is True, and when the long poll times out.
         """
         keys, now = [(*transfer, index) for index in slices], asyncio.get_running_loop().time
 

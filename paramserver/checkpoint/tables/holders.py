@@ -38,7 +38,10 @@ _RECORD = TypeAdapter(Holder)
 
 
 def list_holders(storage: Directory) -> list[Holder]:
-    """Return the records of all shards. A damaged record is skipped; a live shard will renew it."""
+    """Return the `Holder` records of the shards that may still have durable tables in memory.
+
+    A damaged record is skipped, because a live shard will write it again.
+    """
     holders = []
     for key in _keys(storage):
         content = storage.read(key, MAX_RECORD_BYTES) or b""
@@ -62,7 +65,9 @@ def _delete_all_but(storage: Directory, shards: Collection[PeerId]) -> None:
 
 @dataclass(eq=False, repr=False)
 class HolderRecord:
-    """Keeps this shard's record up to date while `run` is running.
+    """Records in ``cluster.storage`` that this shard is alive and which tables it holds.
+
+    The `Holder` record is kept up to date while `run` is running.
 
     Args:
         me: This peer.
