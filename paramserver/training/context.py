@@ -87,7 +87,9 @@ def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -
 async def wait_for_primaries(
     peer: PeerContext, spec: RunSpec, gives_up: Callable[[], bool]
 ) -> None:
-    """Wait until ``peer`` can connect to every primary of a run, the run ends, or it ``gives_up``.
+    """Wait until ``peer`` can connect to every primary of a run.
+
+    The wait also ends when the run ends, or when the function ``gives_up`` returns True.
 
     A worker behind a broken link must not join a run. The other workers would wait for it until it is
     evicted, and again each time that it came back.

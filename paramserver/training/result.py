@@ -135,7 +135,10 @@ class Result:
         self.exit_code = 0 if self.status in ("done", "stopped") else run["exit_code"] or 1
 
     def describe_version(self, checkpoint: Checkpoint) -> None:
-        """Make this result that of a follow run's version, without any steps that came after it."""
+        """Set this result's version, counts and metrics from a follow run's ``checkpoint``.
+
+        Steps that were trained after that version are not counted.
+        """
         version, saved = checkpoint.version, checkpoint.manifest.run
         assert version is not None
         assert saved is not None

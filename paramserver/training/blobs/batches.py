@@ -63,7 +63,7 @@ def split_batch(blobs: Sequence[Blob], body: memoryview) -> Iterator[memoryview]
 
 
 class BatchServer:
-    """Serves `FetchBatch`.
+    """Answers `FetchBatch` requests, each of which downloads several small blobs from the driver.
 
     Args:
         read: Returns the run's blob with a digest, or raises `BlobUnavailable`. It may block.

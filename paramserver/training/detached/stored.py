@@ -78,7 +78,10 @@ _RUN = r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,127}"
 CHECKPOINT_PREFIX = "checkpoint/"
 """The prefix of the files of a checkpoint that is submitted or downloaded."""
 MANIFEST_FILE = f"{CHECKPOINT_PREFIX}manifest.json"
-"""That checkpoint's manifest. Among a run's outputs, this is a copy of its newest manifest."""
+"""The name of the manifest of a checkpoint that is submitted or downloaded.
+
+Among a run's outputs, this file is a copy of the run's newest manifest.
+"""
 RelativePath = Annotated[str, Field(pattern=rf"^(data/|{CHECKPOINT_PREFIX})?{_LEVEL}$")]
 """A relative path that cannot leave its directory."""
 Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
@@ -222,7 +225,7 @@ class StoredRun:
         self.checkpoints = CheckpointLog(storage.sub(self._key("checkpoints")))
 
     def log(self, state: RunState) -> RunLog:
-        """Return the log of the run's checkpoints for the driver of the tenure of ``state``."""
+        """Return the `RunLog` through which the driver of ``state.tenure`` commits checkpoints."""
         return RunLog(self.checkpoints, state.tenure, since=state.first_tenure)
 
     def _key(self, folder: str, leaf: object = None) -> str:
@@ -246,7 +249,7 @@ class StoredRun:
         self._storage.write(key, content)
 
     def latest_tenure(self) -> tuple[int, Claim]:
-        """Return the highest tenure and its claim; 0 if there is none."""
+        """Return the number of the run's latest tenure, or 0 if it has none, and who has claimed it."""
         tenure = self._last_tenure()
         if (
             content := self._storage.read(key := self._key("tenures", tenure), MAX_STATE_BYTES)
@@ -301,7 +304,9 @@ class StoredRun:
             raise LockLost(f"another driver has taken over run {self.name}")
 
     def claim(self, tenure: int, claim: Claim) -> RunState | None:
-        """Begin ``tenure``, and return the state to continue from; None if there is none.
+        """Take the run over as the owner of ``tenure``, which fences all earlier drivers.
+
+        Returns the run's stored state, from which the new driver continues, or None if it has none.
 
         Raises:
             LockLost: Another peer was faster.
@@ -358,11 +363,13 @@ class StoredRun:
         self._write_twice(self._key("open", 0), b"")  # in case its submission was interrupted
 
     def stop_requested(self) -> bool:
-        """Return True after `request_stop`."""
+        """Return True if the storage holds a request to stop this run; see `request_stop`."""
         return self._storage.read(self._key("stop"), 1) is not None
 
     def close(self, tenure: int) -> None:
-        """Delete the inputs of a run that ended in ``tenure``, so that no shard looks at it again.
+        """Clean up a run that has ended in ``tenure``: delete its inputs, and keep its outputs.
+
+        The run is no longer among the `open_runs`, so no shard starts a driver for it.
 
         Raises:
             LockLost: It has been submitted again.
@@ -433,7 +440,9 @@ class StoredRun:
         return parse(Index, content, f"the index of run {self.name}").files
 
     def delete_unused(self, tenure: int, used: Iterable[Part]) -> None:
-        """Delete the outputs of ``tenure`` and of earlier tenures, except ``used``.
+        """Delete the stored pieces of output files that the run no longer needs.
+
+        These are the pieces written in ``tenure`` or earlier that are not in ``used``.
 
         Call it only after `write_state` has succeeded for a state that needs no others.
         """

@@ -100,20 +100,20 @@ class RunWriter:
         self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
 
     def read(self, part: Part) -> bytes:
-        """Return the content of a part."""
+        """Read one piece of a run's file from the storage, and count that as progress."""
         content = self.stored.read_part(part)
         self.transferred += 1
         return content
 
     def download(self, files: Mapping[str, Iterable[Part]]) -> None:
-        """Write files to the directory."""
+        """Copy the given files from the storage into the run's local directory."""
         for name, parts in files.items():
             (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
             with open_atomic(self.directory / name) as file:
                 file.writelines(map(self.read, parts))
 
     def restore(self) -> None:
-        """Fence the checkpoints of the earlier drivers, and download their other files.
+        """Prepare a new driver: take over the log of checkpoints, and download the run's files.
 
         A damaged file is left out, because the run can go on without its logs and its best model.
         """

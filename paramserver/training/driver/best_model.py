@@ -33,7 +33,9 @@ def read_validation(path: Path) -> dict[str, object] | None:
 
 
 def pin_best(directory: Path, number: int) -> None:
-    """Hard-link a run's best model under a name with ``number``, until `unpin_all` is called.
+    """Keep the run's current best model available, even if a better one replaces its file.
+
+    The model is hard-linked under a name that contains ``number``, until `unpin_all` is called.
 
     Raises:
         NotReady: The file had to be copied, and the copy failed.
@@ -50,9 +52,10 @@ def unpin_all(directory: Path) -> None:
 
 
 def link_best(validation: object, directory: Path, target: Path) -> None:
-    """Hard-link ``target`` to the model in ``directory`` that has the result ``validation``.
+    """Find the saved best model whose validation result is ``validation``, and link ``target`` to it.
 
-    The pinned models come first, because the current best model may be replaced at any moment.
+    The models that `pin_best` has kept in ``directory`` are searched first, because the current best
+    model may be replaced at any moment. Nothing happens if no model matches.
     """
     for model in (*sorted(directory.glob(f"{PINNED_PREFIX}*")), directory / BEST_FILE):
         if validation is not None and read_validation(model) == validation:
@@ -103,7 +106,7 @@ def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
 
 
 def set_best_aside(directory: Path) -> None:
-    """Rename any best model in ``directory``, so that no attempt takes it for its own."""
+    """Rename the best model's file in ``directory``, so that a new attempt does not use it."""
     if (path := directory / BEST_FILE).exists():
         found = read_validation(path)
         epoch = f"epoch-{found['epoch']}" if found is not None else "unknown"

@@ -40,11 +40,16 @@ _TRANSIENT = (*SCHEDULER_UNAVAILABLE, Moved, TryAgain)
 
 
 class Rewound(Exception):
-    """Raised to end an attempt whose table is of no more use. The next loads the newest version."""
+    """Ends a follow run's attempt after a rollback or a bad file has made its weights obsolete.
+
+    The driver then starts a new attempt from the newest version.
+    """
 
 
 class Follower:
-    """The part of one attempt's driver that follows files. It is idle during the first fit.
+    """The part of a follow run's driver that has each new file learned, and saves a version after it.
+
+    Each attempt has its own follower, which is idle during the first fit.
 
     Args:
         plan: The run, with its feed and its log.
@@ -85,7 +90,9 @@ class Follower:
         self._call: asyncio.Future[Any] | None = None
 
     async def observe(self, state: RunDocument) -> None:
-        """Take note of the run's state.
+        """Pass the run's latest status to the follower.
+
+        Call this for each status from the scheduler.
 
         Raises:
             Rewound: Training has diverged on a file, which is now quarantined.
@@ -126,7 +133,7 @@ class Follower:
             self._file = None
 
     async def settle(self) -> None:
-        """Wait for the blocking call that a cancelled `run` has left behind.
+        """Wait for any blocking call that is still running on a thread after `run` was cancelled.
 
         Otherwise the next attempt could choose its version just before a rollback commits another.
         """

@@ -55,7 +55,7 @@ def is_member(coordinator: Coordinator, peer: tuple[str, int] | None) -> bool:
 
 
 def taken_over(run: str) -> LockLost:
-    """Return the error of a driver that has been replaced."""
+    """Return the error that a driver raises when another driver has taken over its run."""
     return LockLost(
         f"another driver has taken over run {run}, because this one seemed gone: see "
         f"`paramserver runs attach {run}`"
@@ -63,7 +63,10 @@ def taken_over(run: str) -> LockLost:
 
 
 async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | None) -> None:
-    """Return once the driver of ``spec`` may replace the specification ``previous``.
+    """Wait until no other live driver owns the run, so that the driver of ``spec`` may submit it.
+
+    ``previous`` is the run's specification in the coordinator, if any. A driver with a later tenure
+    than that of ``previous`` does not wait.
 
     Raises:
         LockLost: ``previous`` belongs to a later tenure.
@@ -137,7 +140,9 @@ def _lacks_replicas(peer: PeerContext, run: str) -> bool:
 
 
 async def discard(records: Records, document: Document, spec: RunSpec, reason: str) -> None:
-    """Remove a run that has no driver, given what `read_submitted` returned.
+    """Remove a run that has no driver from the cluster.
+
+    ``document`` and ``spec`` are the run's current entry, as `read_submitted` returns it.
 
     Raises:
         BadVersion: A driver has taken it over meanwhile.

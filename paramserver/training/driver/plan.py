@@ -53,11 +53,17 @@ class Resume:
     overrides: tuple[str, ...] = ()
 
     def fall_back(self, damage: BadCheckpoint) -> Resume:
-        """Return the same from the checkpoint before; see `Checkpoint.previous`. Blocks."""
+        """Return a `Resume` from the previous valid checkpoint, because this one has ``damage``.
+
+        The call blocks, and raises the same errors as `Checkpoint.previous`.
+        """
         return self.from_older(self.checkpoint.previous(damage))
 
     def verified(self) -> Resume:
-        """Read the checkpoint's files, and fall back until they are intact. Blocks."""
+        """Verify the checkpoint's files, and return a `Resume` whose checkpoint is intact.
+
+        If this checkpoint is damaged, older ones are tried in turn. The call blocks.
+        """
         try:
             self.checkpoint.verify()
         except BadCheckpoint as error:
@@ -65,9 +71,10 @@ class Resume:
         return self
 
     def from_older(self, older: Checkpoint) -> Resume:
-        """Return the same from an older checkpoint.
+        """Return a `Resume` from the checkpoint ``older`` that keeps this one's settings.
 
-        The learning rate and the batch size may have changed since. A fallback must not undo that.
+        The learning rate and the batch size may have changed since ``older``, and a fallback must not
+        undo that.
         """
         newer = self.checkpoint
         batch_size = self.batch_size or int(newer.run["batch_size"])

@@ -45,7 +45,9 @@ FORMAT = StoredFormat("paramserver-rollback", version=1, oldest=1)
 REQUEST_FILE, ANSWER_FILE = "rollback-request.json", "rollback-answer.json"
 
 Rewind = Callable[[int, Sequence[str]], None]
-"""See `paramserver.training.feed.Feed.rewind`."""
+"""A function that prepares a follow run to learn files again after a rollback; see
+`paramserver.training.feed.Feed.rewind`.
+"""
 Export = Callable[[Checkpoint, Path], None]
 """Writes the model of a version to a local file, atomically."""
 M = TypeVar("M", bound=FrozenModel)
@@ -103,7 +105,10 @@ def roll_back(
 
 
 def request_rollback(directory: Directory, to: int, exclude: Sequence[str]) -> str:
-    """Store a request in a run's ``directory`` of checkpoints, and return the request's ID.
+    """Ask a follow run to roll back to version ``to``, and return the request's ID.
+
+    The request is a file in the run's ``directory`` of checkpoints. `apply_rollback` carries it out,
+    and `read_answer` returns the outcome.
 
     Raises:
         TryAgain: A different request is pending.
@@ -125,7 +130,10 @@ def request_rollback(directory: Directory, to: int, exclude: Sequence[str]) -> s
 
 
 def read_answer(directory: Directory, request: str) -> int | None:
-    """Return the version that a request has committed, or None; raise `UserError` if it was refused."""
+    """Return the number of the version that a rollback has created, or None without an answer yet.
+
+    ``request`` is the ID from `request_rollback`. Raises `UserError` if the rollback was refused.
+    """
     pending = _read(directory, REQUEST_FILE, _Request)
     if pending is not None and pending.id == request:
         return None
@@ -139,7 +147,9 @@ def read_answer(directory: Directory, request: str) -> int | None:
 def apply_rollback(
     log: RunLog, rewind: Rewind, on_commit: Callable[[Checkpoint], None]
 ) -> str | None:
-    """Apply the pending request, if there is one. If it is refused, return the reason.
+    """Carry out the rollback that `request_rollback` has asked for, if one is pending.
+
+    Returns the reason if the rollback is refused, and otherwise None.
 
     Args:
         log: The run's checkpoints. After a rollback, `RunLog.newest` is the new version.

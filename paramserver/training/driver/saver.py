@@ -180,7 +180,10 @@ class RunSaver:
             await self._peer.maps.wait_for_newer(revision, self._spec.timeout)
 
     async def save_version(self, version: Version) -> Checkpoint:
-        """Try once to commit a version of a follow run that holds; raises like `Checkpointer.save`."""
+        """Try once to save a follow run's current state as a new version.
+
+        Call this while the run waits for its next file. The errors are those of `Checkpointer.save`.
+        """
         if self._saving is not None and not self._saving.done():  # a checkpoint of the first fit
             await asyncio.wait({self._saving})
         return await self._save(self._log, final=True, version=version)
@@ -241,7 +244,10 @@ class RunSaver:
         return sorted(directory.iterdir())
 
     def delete_leftovers(self) -> None:
-        """Delete what killed drivers have left of the temporary folders of their versions. Blocks."""
+        """Delete the temporary folders left by drivers that died while saving a version.
+
+        Blocks.
+        """
         for folder in self._output.glob(".checkpoint-????????"):
             with contextlib.suppress(OSError):
                 (folder / MODEL_INFO_FILE).unlink(missing_ok=True)
@@ -437,7 +443,10 @@ class RunSaver:
                 await self._peer.maps.wait_for_newer(revision, pause)
 
     async def export_version(self, result: Result) -> None:
-        """Write the model of a follow run's newest intact version. The shards may be within a file."""
+        """Write a follow run's model file from its newest intact version, and update ``result``.
+
+        The shards' weights are not used, because they may have learned only part of a file.
+        """
         resume = await self._blocking(self._plan.latest_resume)
         assert resume is not None
         try:

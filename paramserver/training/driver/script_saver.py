@@ -55,7 +55,10 @@ class ScriptSaver(RunSaver):
             await self._peer.pool.request(self._scheduler(), request, timeout=self._spec.timeout)
 
     async def fetch_ending(self, status: str, timeout: Callable[[], float]) -> RunDocument:
-        """Return the run's status as it will be once the main worker has reported ``status``."""
+        """Fetch the run's status document, and return it marked as finished with ``status``.
+
+        With it, the driver can finish the run even if the scheduler is lost after the script has ended.
+        """
 
         async def fetch() -> RunDocument:
             request, seconds = AwaitDirective(self._spec.name, -1), self._spec.timeout

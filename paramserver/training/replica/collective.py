@@ -179,7 +179,11 @@ class Collective:
         return [compress(self._codec, np.concatenate(views), residual).data]
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        """End the current subtree with the bytes of each of its parts. Arrays not sent are zeros."""
+        """Complete the subtree that `next` has returned, after passing its arrays to `send`.
+
+        ``parts`` has the bytes to share for each of its parts, such as a microbatch's metrics, and
+        ``examples`` is the number of examples computed. Arrays that were not sent count as zeros.
+        """
         subtree, indices = self._subtree, range(len(self._call.sizes))
         if subtree is None or len(parts) != len(subtree):
             raise ValueError(f"{len(parts)} parts do not finish the subtree {subtree}")
@@ -203,7 +207,11 @@ class Collective:
     # The reducers' side
 
     def follow(self) -> None:
-        """Send whatever a new cluster map or an eviction requires."""
+        """Update this collective's requests after a change of the cluster map or of the live workers.
+
+        If the table's chain version has changed, the reducers have discarded their state, so the worker
+        sends its sums and the totals that it has received again.
+        """
         session, cluster_map = self._session, self._session.peer.view.map
         entry = cluster_map.tables.get(session.spec.table_name)
         if self._previous is not None:

@@ -66,16 +66,21 @@ def layout_of(sizes: tuple[int, ...], workers: int) -> ChunkLayout:
 
 
 def merged_shares(shares: Sequence[int], initial: int) -> list[int]:
-    """Return the positive shares if each worker's microbatches form one part of a step, or else none.
+    """Return each worker's number of microbatches, if the workers merge theirs into one part each.
 
-    A worker then sends one sum, and can overlap that with all of its backward pass. The total depends
-    on the shares, so this happens only in a run that has left its ``initial`` number of microbatches.
+    Workers without microbatches are left out, and the list is empty if the run does not merge.
+
+    A worker that merges sends one sum, and can overlap that with its whole backward pass. The total
+    then depends on the shares, so a run merges only once it has more than its ``initial`` number of
+    microbatches.
     """
     return [share for share in shares if share] if sum(shares) > initial else []
 
 
 def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:
-    """Return the parts that a worker computes: its own, and its share of those of evicted workers.
+    """Return the numbers of the parts, such as microbatches, that a worker computes in a collective.
+
+    They are its own parts, plus its share of the parts of evicted workers.
 
     Args:
         rank: The worker.
@@ -101,7 +106,11 @@ def _deal(parts: Sequence[int], shares: Sequence[int]) -> dict[int, Sequence[int
 
 
 def first_subtree(remaining: Iterable[int], parts: int) -> Span | None:
-    """Return the largest subtree that begins the ascending ``remaining`` parts, if there are any."""
+    """Return the next range of parts that a worker should compute as one sum, or None if it is done.
+
+    That is the largest subtree at the start of ``remaining``, which lists the worker's unfinished parts
+    in ascending order. ``parts`` is the number of parts in the collective.
+    """
     for _, run in groupby(enumerate(remaining), key=lambda item: item[1] - item[0]):
         numbers = [part for _, part in run]
         return subtrees(Span(numbers[0], numbers[-1] + 1), parts)[0]

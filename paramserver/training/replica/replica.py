@@ -25,9 +25,14 @@ from paramserver.training.replica.session import Session, reportable
 log = logging.getLogger(__name__)
 
 STOP_PATIENCE = 1.0
-"""The seconds for which a stop waits for the next boundary of a script whose steps are all saved."""
+"""The seconds for which a stopping worker waits for its script to reach a boundary, if all of the
+script's steps are already saved.
+"""
 MAX_STREAMS = 4
-"""The most residuals of compression that a worker keeps. A GAN needs two."""
+"""The most streams of compressed gradients for which a worker keeps error feedback.
+
+A GAN needs two.
+"""
 
 
 class _Purpose(NamedTuple):
@@ -83,17 +88,26 @@ class ScriptReplica:
 
     @property
     def is_main(self) -> bool:
-        """True in at most one worker. The value changes only while the script awaits a coroutine."""
+        """True if this worker is the main worker, which at most one worker is at a time.
+
+        The value changes only while the script awaits one of this object's coroutines.
+        """
         return self._session.acts_as_main
 
     @property
     def role_generation(self) -> int:
-        """The generation of the newest known plan. A later main worker starts with a higher one."""
+        """A number that is higher for each later main worker of the attempt, and fences earlier ones.
+
+        It is the generation of the newest plan that this worker knows.
+        """
         return self._session.latest.generation
 
     @property
     def speaks(self) -> bool:
-        """True if the user is to see this worker's output: the main worker's, or else the oldest's."""
+        """True if this worker's output is shown to the user.
+
+        That holds for the main worker or, while there is none, for the oldest worker.
+        """
         session = self._session
         return self.is_main or (session.is_oldest and session.latest.main not in self._plan.members)
 
@@ -114,9 +128,10 @@ class ScriptReplica:
 
     @property
     def merged(self) -> Sequence[int]:
-        """The microbatches of each worker that has any, if they form one part of a step; else empty.
+        """Each worker's number of microbatches, if the workers merge theirs into one part each.
 
-        A collective with that many parts gives one to each of these workers, in order.
+        It is empty if they do not, and leaves out workers without microbatches; see `merged_shares`. A
+        collective with ``len(merged)`` parts gives one part to each of these workers, in order.
         """
         return merged_shares(self._plan.shares, self.spec.table.microbatches)
 
@@ -130,22 +145,30 @@ class ScriptReplica:
         return parts_of(rank, self._shares(parts), live, parts)
 
     def confirm(self) -> None:
-        """Report that this worker has taken a step, and agrees with the older workers."""
+        """Tell the scheduler that this worker is no longer a newcomer.
+
+        Call this after a step in which its results have agreed with those of the older workers.
+        """
         if not self._session.standing.is_confirmed:
             self._session.standing.confirm()
             self._session.report_soon()
 
     def require_main_setup(self) -> None:
-        """Report that the script has just read `is_main` in its set-up."""
+        """Record that the script has set-up code that only the main worker runs.
+
+        Call this when the script reads `is_main` before its first step. Unless this worker is the main
+        worker, it has skipped that code, and so cannot become the main worker without a restart.
+        """
         standing = self._session.standing
         if not (self.is_main or standing.skipped_setup):
             standing.skipped_setup = True
             self._session.report_soon()
 
     async def withdraw(self, reason: str, *, differs: bool) -> None:
-        """Leave the run at once after the script has failed, if that may be due to joining.
+        """Leave the run without failing it, if the script's error may be caused by having joined late.
 
-        `Standing.rejection` then says what becomes of this worker.
+        Otherwise this method does nothing. Afterward, `Standing.rejection` says whether the worker
+        should try to join again or exit.
 
         Args:
             reason: The script's error.
@@ -156,9 +179,11 @@ class ScriptReplica:
             await self.ended()
 
     async def boundary(self, *, checkpoint: bool = False, place: Place = "step") -> bool:
-        """Pass a place at which the script's state is complete. ``checkpoint`` asks for one now.
+        """Let workers join or leave, and handle requests to save or stop.
 
-        The start of an epoch only admits workers: it has no checkpoint, stop or departure.
+        Call this at each boundary. ``place`` says which kind of boundary it is, and ``checkpoint`` asks
+        for a checkpoint now. At the start of an epoch, workers can only join: the run does not
+        checkpoint or stop there, and no worker leaves.
 
         Returns:
             True if the caller must now write the state to a new file, and pass that to `saved`.
@@ -295,9 +320,10 @@ class ScriptReplica:
         await self._say_goodbye("stopped")
 
     async def end(self) -> None:
-        """Wait until all workers have reached the script's end, and this one must save its state.
+        """Wait until all workers have reached the end of the script.
 
-        The caller then calls `saved`, which raises. In all other workers, this method raises.
+        The method returns only in the worker that must save the final state, which then calls `saved`.
+        That call, and this one in all other workers, raises the reason why the replica has ended.
         """
         session = self._session
         await self._flush_as_source()
@@ -327,10 +353,11 @@ class ScriptReplica:
         raise error
 
     async def saved(self, file: Path) -> None:
-        """Publish the state that `boundary` or `end` has asked for.
+        """Upload the state ``file`` that the caller wrote at the request of `boundary` or `end`.
 
-        The upload continues in the background, unless the worker is about to end. A checkpoint with
-        sparse tables is awaited too: without this worker, the table cannot leave the state's step.
+        The upload normally continues in the background. The call waits for it if the worker is about to
+        end, or if it is a checkpoint of a run with sparse tables. Waiting keeps those tables at the
+        state's step until they are saved too.
         """
         session, purpose = self._session, self._purpose
         plan, outcome = purpose.admitting, purpose.outcome

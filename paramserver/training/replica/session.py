@@ -49,7 +49,9 @@ MAX_METRIC = 1e200
 
 
 class Session:
-    """One incarnation of a script's worker, with the tasks that it runs until it ends.
+    """A script worker's link to its scheduler, through which it gets plans and reports progress.
+
+    A session lasts for one incarnation of the worker, and owns that worker's background tasks.
 
     All workers keep the same records of the script's progress, but only the source sends them. Its
     successor sends those that the scheduler has not confirmed, and the scheduler skips duplicates.
@@ -182,7 +184,10 @@ class Session:
         return self.source == self.me if self.source in self.latest.members else self.is_oldest
 
     def observe(self) -> None:
-        """Let the script see whether this worker is the main worker now."""
+        """Update `acts_as_main` from the latest plan.
+
+        Call this only where the script is prepared for `is_main` to change, such as at a boundary.
+        """
         self.acts_as_main = self.is_main
 
     def live(self, plan: ReplicaPlan) -> list[int]:
@@ -191,7 +196,11 @@ class Session:
         return [rank for rank, peer in enumerate(plan.members) if peer in members]
 
     def learn(self, plan: ReplicaPlan) -> None:
-        """Take note of a plan from the scheduler or from another worker, and notify `changes`."""
+        """Store ``plan`` as `latest` if it is newer, and notify `changes`.
+
+        If a newer plan no longer lists this worker after it has started, the session ends with
+        `Evicted`.
+        """
         if plan.generation > self.latest.generation:
             if self.generation and self.me not in plan.members:
                 self.end(Evicted(f"{self.me.name} was evicted from run {self.spec.name}"))
@@ -253,9 +262,10 @@ class Session:
         return self.clock() - self._since if self._activity == "script" else 0.0
 
     def end_step(self, step: int, examples: int, seconds: float) -> None:
-        """Record the end of a step. Its collectives may differ in cost, so they form one sample.
+        """Record that ``step`` has ended, and update the estimate of this worker's speed.
 
-        The worker has computed ``examples`` more in ``seconds``, outside of any collective.
+        All collectives of the step count as one measurement, because they may differ in cost.
+        ``examples`` and ``seconds`` describe any further computation outside of collectives.
         """
         self._step_examples += examples
         self._step_seconds += seconds
@@ -267,13 +277,16 @@ class Session:
         self._step_examples, self._step_seconds = 0, 0.0
 
     def add_record(self, record: ScriptRecord) -> None:
-        """Keep a record for the scheduler."""
+        """Queue an event of the script, such as a finished step, for a report to the scheduler."""
         self.records.append(record)
         if len(self.records) == 1:
             self._wakeup.notify()
 
     def report_soon(self, **news: Any) -> int:
-        """Send a report without delay, with these fields of `ReplicaProgress`."""
+        """Have a report sent to the scheduler without delay, and return the number of this request.
+
+        The keyword arguments are fields of `ReplicaProgress` to include in that report.
+        """
         self.news |= news
         self._requested += 1
         self._wakeup.notify()
@@ -285,7 +298,10 @@ class Session:
         await self.until(lambda: self._flushed >= request)
 
     async def say_goodbye(self, reason: ParamserverError, outcome: Outcome | None) -> None:
-        """Report the ``outcome`` of this worker's part, or with None a fatal error; then end."""
+        """Send this worker's last report to the scheduler, and end the session with ``reason``.
+
+        ``outcome`` says how the worker ends. If it is None, ``reason`` is reported as a fatal error.
+        """
         if outcome not in ("done", "stopped", "lost"):  # the scheduler responds with an eviction
             self._goodbye = reason
         await self.flush()
@@ -298,7 +314,11 @@ class Session:
         self.end(reason)
 
     def judge_failure(self, *, differs: bool) -> Rejection | None:
-        """Return what becomes of this worker after a failure; None if that is not due to joining."""
+        """Decide whether a failed worker should join again later or exit; see `Rejection`.
+
+        The result is None if joining cannot have caused the failure. ``differs`` is True if the failure
+        is a difference from the older workers.
+        """
         if self.generation and not self.is_oldest:
             self.standing.record_failure(differs=differs)
         return self.standing.rejection

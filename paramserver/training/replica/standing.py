@@ -10,7 +10,7 @@ from paramserver.scheduler.messages import Place, Rejection
 
 @dataclass(slots=True)
 class Standing:
-    """The standing of one process among the workers of a script.
+    """What a script's worker process knows about how it joined the run, and whether it was accepted.
 
     Attributes:
         is_deferred: True from a failure to join within an epoch until the worker is confirmed. The
@@ -36,7 +36,11 @@ class Standing:
         self.is_deferred = False
 
     def record_failure(self, *, differs: bool) -> None:
-        """Set ``rejection`` if a failure, while an older worker lives, may be due to joining.
+        """Set ``rejection`` if this worker's failure may be caused by having joined late.
+
+        A newcomer that joined within an epoch is deferred to the start of an epoch, and any other
+        newcomer is turned away. A confirmed worker is turned away only if it joined late and now
+        differs from the older workers. Call this only while an older worker is alive.
 
         Args:
             differs: True if the failure is a difference from the older workers.

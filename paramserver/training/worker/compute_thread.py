@@ -130,7 +130,7 @@ class ComputeThread:
         return asyncio.get_running_loop().run_in_executor(self._executor, function, *arguments)
 
     def has_data(self, data: str | None) -> bool:
-        """Return True if the `Compute` has the examples that a `Window.data` names."""
+        """Return True if no call of `use_data` is needed to train on ``data``; see `Window.data`."""
         return data is None or (data == self.data and self._has_data)
 
     async def use_data(self, data: str | None) -> None:
@@ -257,7 +257,11 @@ class ComputeThread:
     def gradient(
         self, weights: Floats | None, epoch: int, span: Span, out: Floats, info: MicrobatchInfo
     ) -> StepResult:
-        """Do what `train` and `verified` do for a dense gradient, from the compute thread itself."""
+        """Compute a dense gradient into ``out``, and check it for NaN and infinity.
+
+        This is the blocking form of `train` and `verified`, for a caller that is already on the compute
+        thread.
+        """
         result = self.compute.gradient(weights, epoch, span.start, span.stop, out, info)
         result = self._checked(result, info)
         return result if self._checks_finite or not result.finite else _measured(result, out)

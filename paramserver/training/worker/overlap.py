@@ -71,7 +71,10 @@ class Overlap:
     # Weights
 
     def on_weights(self, index: int | None) -> None:
-        """Let the forward pass read the slice ``index``. None abandons the microbatch."""
+        """Record that the weights of slice ``index`` have arrived, so the forward pass may read them.
+
+        Pass None to abandon the microbatch, which ends all its waits for weights.
+        """
         self.abandoned |= index is None
         for arrival in self._arrivals if index is None else [self._arrivals[index]]:
             if not arrival.done():
@@ -108,7 +111,9 @@ class Overlap:
     async def staging(
         self, step: int, summands: Summands, rank: int, staged: dict[int, asyncio.Task[int]]
     ) -> AsyncIterator[None]:
-        """Stage the finished slices of a push's sums, until the ``async with`` block ends.
+        """Send each slice's gradient to its shard as soon as it is final, ahead of the push.
+
+        This staging lasts until the ``async with`` block ends.
 
         The block must end before any of the ``summands`` is modified. ``staged`` receives the task
         that stages each slice, which the caller then owns; see `WorkerTable.stage`. If a shard has

@@ -72,7 +72,10 @@ class WeightPrefetcher:
     # BSP
 
     def back_buffer(self, *, clear: bool = True) -> PulledTable:
-        """Return the back buffer, by default without weights, for the caller to fill and `swap`."""
+        """Return the spare buffer, which the caller fills with weights before it calls `swap`.
+
+        If ``clear`` is True, its old contents are marked as invalid.
+        """
         if clear:
             self._back.steps.fill(NO_WEIGHTS)
         return self._back

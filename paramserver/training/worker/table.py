@@ -71,7 +71,7 @@ class WorkerTable(TableClient):
 
     @property
     def shares_sums(self) -> bool:
-        """True if other peers on this host may read the worker's pushes in its own arrays."""
+        """True if shards on this host can read the worker's gradients in place, in shared memory."""
         spec, members = self._spec, self.router.source.view.map.members
         has_neighbors = any(one.host == self._host and one.id != self.me for one in members)
         return has_neighbors and spec.has_dense_steps and spec.compression is None

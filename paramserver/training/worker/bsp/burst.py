@@ -26,20 +26,32 @@ from paramserver.training.worker.speed import SpeedMeter
 from paramserver.training.worker.trainer import Trainer
 
 BURST_SECONDS = 0.15
-"""A burst begins no step after this time. It is below the report interval, so each report has news."""
+"""The seconds after which a burst begins no further step.
+
+It is below the report interval, so that each report to the scheduler shows progress.
+"""
 MAX_STEP_SECONDS = 1.0
-"""Longer steps are pushed. They would gain nothing, and the scheduler follows their microbatches."""
+"""Steps that take longer than this many seconds are pushed one by one instead of in bursts.
+
+Bursts would not speed them up, and the scheduler tracks the progress of their microbatches.
+"""
 MAX_BURST_SIZE = 1 << 24
 """The largest table, in elements, for which bursts are worth a second copy with its optimizer state."""
 PLANNED_STEPS = 16
-"""Steps are planned in groups, because the kernels displace the planning code from the cache."""
+"""The number of steps that a burst plans at once.
+
+Planning each step separately is slower, because the kernels displace the planning code from the CPU's
+cache.
+"""
 
 _Microbatch = tuple[Leaf, Span, MicrobatchInfo]
 
 
 @dataclass(slots=True)
 class Burst:
-    """One burst. The compute thread fills in its results.
+    """The inputs and results of one burst: BSP steps that a lone peer computes and commits at once.
+
+    The compute thread fills in the results.
 
     Attributes:
         transaction: Applies the steps.

@@ -78,7 +78,9 @@ class StepGradients:
         return self._step >= 0
 
     async def compute(self, share: Share, overlapped: Overlapped | None) -> list[PartialSum]:
-        """Return the sums of the fewest subtrees that cover ``share`` in the current step.
+        """Compute the gradients of this worker's microbatches, ``share``, in the current step.
+
+        They are returned as partial sums, for the fewest subtrees that cover those microbatches.
 
         With ``overlapped``, the sums are staged at their shards during the last microbatch.
 
@@ -112,7 +114,7 @@ class StepGradients:
         self._free_buffers.append(out)
 
     async def use_data(self, window: Window) -> None:
-        """Switch to the file of a follow run's window."""
+        """In a follow run, switch the training data to the file that ``window`` belongs to."""
         self.drop_ahead()
         self._meter.start_microbatch(0, 0, self._now())  # as in `_release_buffers`
         await self._thread.use_data(window.data)

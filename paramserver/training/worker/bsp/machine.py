@@ -39,7 +39,7 @@ class Share(NamedTuple):
 
     @property
     def is_whole(self) -> bool:
-        """True if no microbatch is left for another worker."""
+        """True if this worker computes all microbatches of each step in the window."""
         return sum([stop - start for start, stop in self.ranges]) == self.window.microbatches
 
 
@@ -122,7 +122,12 @@ class StepMachine:
         return None
 
     def begin_push(self, chain_version: int) -> bool:
-        """Record a push at the table's ``chain_version``; return True if its reply may be early."""
+        """Record that the current step's push begins, at the table's ``chain_version``.
+
+        Returns True if the shards may reply early, before the step is committed. That is allowed only
+        if this worker also takes part in the next step, where it would notice that a failover has
+        undone this one.
+        """
         self._state = StepState.PUSHING
         early = bool(self.ranges(self.step + 1)) and not self._leaving
         if early:
@@ -189,11 +194,14 @@ class StepMachine:
         return ()
 
     def share(self, step: int) -> Share:
-        """Return the share of a ``step`` in which this worker has microbatches."""
+        """Return this worker's `Share` of the window of ``step``, in which it must take part."""
         return next(share for share in self._shares if step < share.end)
 
     def lone_shares(self) -> list[Share]:
-        """Return the shares of the steps from the current one until another worker is needed."""
+        """Return the shares of the upcoming steps that this worker computes alone, for a burst.
+
+        They begin at the current step, and end before the first step that needs another worker.
+        """
         shares, step = list[Share](), self.step
         for share in self._shares:
             if share.end <= step:

@@ -39,7 +39,10 @@ class Leaf(NamedTuple):
 
 @lru_cache(maxsize=256)
 def leaves_of(subtree: Span, max_on_device: int, on_device: Span | None = None) -> tuple[Leaf, ...]:
-    """Return a subtree's microbatches in order, for a device that adds up to ``max_on_device``."""
+    """Plan how to add up a subtree's gradients: return a `Leaf` for each microbatch, in order.
+
+    The device adds up subtrees of at most ``max_on_device`` microbatches, and the host adds the rest.
+    """
     if len(subtree) == 1:
         return (Leaf(subtree, on_device),)
     if on_device is None and len(subtree) <= max_on_device:
@@ -62,7 +65,10 @@ class Summation:
         self.stack: list[PartialSum] = []
 
     def addends(self, last: Leaf) -> list[Floats]:
-        """Return the arrays that the host is going to add to the ``last`` microbatch's, in order."""
+        """Return the earlier sums that will be added to the ``last`` microbatch's gradient, in order.
+
+        Sums that the device adds by itself are left out.
+        """
         first = (last.on_device or last.span).start
         return [left.values for left in reversed(self.stack) if left.microbatches.start < first]
 
