@@ -43,7 +43,10 @@ class RequestBody:
     """
 
     by_reference = False
-    """True if the body is in an array of its sender, where keeping it holds up nothing."""
+    """True if the body is read in place from the sender's array, not from a transport buffer.
+
+    Keeping such a body does not take memory from other requests.
+    """
 
     def __init__(self, view: memoryview) -> None:
         self.view = view

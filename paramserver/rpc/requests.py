@@ -113,7 +113,10 @@ class Request(Generic[M_co]):
 
     @property
     def by_reference(self) -> bool:
-        """True if the body is in an array of its sender, where keeping it holds up nothing."""
+        """True if the body is read in place from the sender's array, not from a transport buffer.
+
+        Keeping such a body does not take memory from other requests.
+        """
         return isinstance(self._sink, RequestBody) and self._sink.by_reference
 
     def floats(self) -> list[Floats]:

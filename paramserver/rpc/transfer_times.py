@@ -36,7 +36,10 @@ class TransferAverages(NamedTuple):
 
 
 class TransferTimes:
-    """Keeps exponentially decaying sums of transfers, by host and message type."""
+    """Measures how long this process's recent transfers took, in order to detect slow links.
+
+    It keeps exponentially decaying sums, by host and message type.
+    """
 
     def __init__(self) -> None:
         self._sums: dict[tuple[str, type], tuple[float, float, float]] = {}

@@ -35,7 +35,10 @@ MIN_SHARED_SIZE = 1 << 15
 
 
 class Arena:
-    """This process's shared arrays. The file is created on first use. This class is thread-safe."""
+    """Allocates arrays in shared memory, so that peers on this host can read them without a copy.
+
+    The memory file behind them is created on first use. This class is thread-safe.
+    """
 
     def __init__(self) -> None:
         self.descriptor = -1
@@ -80,7 +83,7 @@ class Arena:
             self._unused[length].append(start)
 
     def offsets(self, pieces: Sequence[memoryview]) -> list[int]:
-        """Return the offset of each piece in the arena, or an empty list unless all are in it."""
+        """Return each buffer's byte offset in the shared memory, or [] if any lies outside it."""
         found = []
         for piece in pieces:
             offset = address_of(piece) - self._address if piece and not piece.readonly else -1

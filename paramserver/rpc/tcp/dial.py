@@ -38,9 +38,9 @@ async def connect(
 ) -> Connection:
     """Connect to a server and complete the handshake.
 
-    A process may have missed a phase of a rotation, because it was frozen or its file came late. Its
-    keyring then ignores the file, which lacks the primary secret. So if the server refuses the keyring
-    and accepts the file's secrets, which proves that the cluster has moved on, the keyring takes them.
+    If the server rejects this process's secrets but accepts those that are now in its secret file, the
+    keyring switches to the latter. That lets a process recover after it has missed a phase of a secret
+    rotation, in which case `Keyring.reload` ignores the file.
 
     Args:
         address: ``host:port`` or ``unix:/path``.

@@ -141,7 +141,10 @@ class Routes:
         self.gateway = tunnel
 
     def needs_tunnel(self, address: str) -> bool:
-        """Return True if ``address`` is beyond the tunnel, even if it looks like a local one."""
+        """Return True if a connection to ``address`` must go through this process's tunnel.
+
+        With a tunnel, that holds for every address but the tunnel's own, even for loopback addresses.
+        """
         return self._tunnel not in (None, address)
 
     async def connect(self, address: str, timeout: float) -> socket.socket:

@@ -258,7 +258,7 @@ class ShmReader:
         return None if segment is None else ShmReader(process, segment)
 
     def open_arena(self, descriptor: int) -> bool:
-        """Map the remote end's arena; return False on failure."""
+        """Map the other process's `Arena`, to read its arrays in place; return False on failure."""
         self._arena = _map(self._process, descriptor, is_segment=False) or self._arena
         return bool(self._arena)
 

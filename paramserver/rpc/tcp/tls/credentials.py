@@ -87,7 +87,7 @@ class Credentials:
         return self._contexts or _derived_contexts(accepted_secrets(self._secret))
 
     def watch(self, on_change: Callable[[], None]) -> Callable[[], None]:
-        """Follow the secret file, if there is one, until the returned function is called.
+        """Keep reloading the secret file, if there is one; return a function that stops this.
 
         ``on_change`` is called on the running event loop after the secrets have changed.
         """
