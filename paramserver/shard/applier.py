@@ -143,11 +143,17 @@ class Applier:
 
     @property
     def writes_rows(self) -> bool:
-        """True while deferred rows are being written. `published` is notified when that ends."""
+        """True while a large update of sparse rows is still being written in the background.
+
+        `published` is notified when the writing ends.
+        """
         return bool(self._unwritten)
 
     def write_rows(self, partitions: Iterable[RowPartition | None]) -> None:
-        """Write the deferred updates of ``partitions``, one chunk per turn of the event loop."""
+        """Schedule writing the large row updates that `RowPartition.defer` has left in ``partitions``.
+
+        One chunk is written per turn of the event loop, so that other requests are served in between.
+        """
         self._unwritten += [one for one in partitions if one is not None and one.unwritten]
         if self._unwritten:
             self._wake.set()

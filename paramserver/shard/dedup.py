@@ -98,7 +98,10 @@ class DedupLog:
             raise Evicted(f"{worker} was evicted from the run: its pushes are rejected")
 
     def raise_if_forgotten(self, worker: PeerId, ticket: int) -> None:
-        """Reject a push that is not in its worker's window, unless its ticket shows that it is new.
+        """Reject a push that may be a retry of a push that this log has already forgotten.
+
+        Call this for a push that the log does not know. Its ``ticket`` shows whether it was first sent
+        after the forgotten pushes; the module's docstring explains tickets.
 
         Raises:
             StaleSequence: ``detail["ticket"]`` is a valid ticket. ``detail["forgotten"]`` is False if

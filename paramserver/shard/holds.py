@@ -33,7 +33,10 @@ class _Hold:
 
 
 class StepHolds:
-    """A shard's holds. Each ends when it is released or expires, or when its connection closes."""
+    """Tracks the BSP steps that a shard keeps readable for pulls in progress; see `HoldStep`.
+
+    Such a *hold* ends when it is released, when it expires, or when its connection closes.
+    """
 
     def __init__(self) -> None:
         self._holds: dict[str, _Hold] = {}  # by reader
@@ -41,7 +44,10 @@ class StepHolds:
     def hold(
         self, request: Request[HoldStep], table: ShardTable, slices: Sequence[Slice]
     ) -> list[int]:
-        """Replace what ``slices`` hold for the request's reader; return the step that each now holds.
+        """Keep the requested BSP step readable on ``slices``; return the step that each slice keeps.
+
+        Any step that these slices kept for the same reader is released. A slice may keep another step
+        than the requested one; see `Slice.hold`.
 
         Raises:
             NotReady: The shard has `MAX_READERS` other holds.
@@ -79,7 +85,7 @@ class StepHolds:
                 self.release(reader)
 
     def release(self, reader: str) -> None:
-        """End a reader's hold, if it has one."""
+        """Stop keeping a BSP step readable for the pull ``reader``; do nothing if none is kept."""
         if (hold := self._holds.pop(reader, None)) is not None:
             for slice_, step in hold.steps.items():
                 slice_.release(step)
@@ -87,7 +93,7 @@ class StepHolds:
                 cancel()
 
     def release_lost(self, tables: dict[str, ShardTable]) -> None:
-        """End the holds on slices that are no longer in ``tables``, so that their memory is freed."""
+        """Stop keeping BSP steps for pulls of slices that this shard no longer has in ``tables``."""
         for reader, hold in [*self._holds.items()]:
             table = hold.table
             if tables.get(table.name) is not table or not all(map(table.holds, hold.steps)):

@@ -64,10 +64,10 @@ def allocate_resident(size: int, shared: bool = False) -> Floats:
 
 
 class ArrayBase:
-    """The ``base`` of an array and of all its views, which NumPy keeps alive for as long as they exist.
+    """Returns an array's memory to a pool once the array and all its views are garbage collected.
 
-    When it is collected, its ``memory`` goes back to the list ``free``, unless that list already has
-    ``capacity`` arrays.
+    It serves as the array's NumPy ``base``. Its ``memory`` is appended to the list ``free``, unless
+    that list already has ``capacity`` arrays.
     """
 
     __slots__ = ("__array_interface__", "__weakref__", "_capacity", "_free", "_memory")
@@ -82,7 +82,10 @@ class ArrayBase:
 
 
 def tracked_view(array: Floats, views: set[object]) -> Floats:
-    """Return a view of ``array``. ``views`` is not empty as long as it or any view of it exists."""
+    """Return a view of ``array``, and track in the set ``views`` whether it is still in use.
+
+    The set has an entry for as long as the result, or any view of the result, exists.
+    """
     base = ArrayBase(array, [], 0)
     views.add(weakref.ref(base, views.discard))
     return np.asarray(base)

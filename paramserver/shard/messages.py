@@ -200,7 +200,7 @@ class HoldStep(RequestMessage[HeldSteps]):
 
 @message(86)
 class ReleaseStep(RequestMessage[HeldSteps]):
-    """End whatever a shard holds for a ``reader`` of `HoldStep`."""
+    """Tell a shard that the pull ``reader`` no longer needs the step that `HoldStep` has kept."""
 
     reader: Name
 
@@ -408,10 +408,10 @@ class StageSumsReply:
 
 @message(74)
 class StageSums(RequestMessage[StageSumsReply]):
-    """Send a replica the body of a `PushSums` for one slice, before that push; see
-    `paramserver.shard.dense.sums.Staging`.
+    """Send one slice's gradient sums to a replica ahead of the `PushSums` that makes them count.
 
-    ``token`` is different for each set of sums that a worker computes.
+    The push refers to them by ``token``, which differs for each set of sums that a worker computes. See
+    `paramserver.shard.dense.sums.Staging`.
     """
 
     body_by_reference = True

@@ -107,7 +107,7 @@ class LastUpdate:
 
 
 class SliceState:
-    """What every replica of a slice holds, and a backup brings along when it becomes the primary.
+    """The replicated state of a slice, which its primary and its backups all hold.
 
     Attributes:
         n: The number of updates applied.
@@ -150,11 +150,11 @@ class SliceState:
         self.replace_state(tuple(arrays[1:]))
 
     def replace_state(self, state: tuple[Floats, ...]) -> None:
-        """Install optimizer state that is in new arrays."""
+        """Replace the optimizer state with the arrays ``state``, to which nothing else may refer."""
         self.state, self._state_views = state, set()
 
     def disown_state(self) -> None:
-        """Make an update copy the optimizer state, which is shared with another process."""
+        """Mark the optimizer state as shared with another process, so that no update overwrites it."""
         self._state_views.add(_FOREVER)
 
     @property
@@ -163,7 +163,11 @@ class SliceState:
         return bool(self._state_views)
 
     def share_state(self) -> list[Floats]:
-        """Return views of the optimizer state that no update changes. No update may be running."""
+        """Return views of the optimizer state that stay unchanged, for replication or a checkpoint.
+
+        While the views exist, an update copies the state before writing. Call this only between
+        updates.
+        """
         if _FOREVER in self._state_views:
             return [*self.state]
         return [tracked_view(array, self._state_views) for array in self.state]
@@ -258,7 +262,10 @@ class Slice(SliceState):
             self.committed = self.current
 
     def take_over(self, backup: SliceState) -> None:
-        """Continue from the state of a ``backup``, which must not be used afterward."""
+        """Move a ``backup``'s state into this slice, when that replica becomes the primary.
+
+        The backup must not be used afterward. A slice that already has weights keeps its own state.
+        """
         rows, self.replicated = self.rows, True
         if self.current is not None:
             assert backup.current is None
@@ -290,7 +297,10 @@ class Slice(SliceState):
             subscriber(self)
 
     def skip_to(self, arrays: Sequence[Floats], n: int, step: int, *, bounded: bool) -> None:
-        """Publish the result of several BSP steps on a slice without backups; see `install`."""
+        """Install and commit the result of a burst of BSP steps, on a slice without backups.
+
+        `install` describes the arguments.
+        """
         self.install(arrays, n, step)
         # Retained steps are identified by their age, so there must be no gap before the current one.
         self.previous, self.squares = [], ()
@@ -335,10 +345,11 @@ class Slice(SliceState):
         return version
 
     def hold(self, step: int) -> int:
-        """Keep the committed `version` of ``step`` readable until `release`, and return its step.
+        """Keep a BSP step's weights and rows readable for a pull, and return the step that is kept.
 
-        A slice that holds `MAX_HELD_STEPS` other steps offers the newest of those instead, so that any
-        number of readers share a bounded amount of memory.
+        That is ``step`` if the slice has it committed, and otherwise the newest committed step. If
+        `MAX_HELD_STEPS` other steps are kept already, it is the newest of those, so that any number of
+        readers share a bounded amount of memory. Pass the result to `release` afterward.
         """
         weights = self.version(step, uncommitted=False)
         step = weights.step
@@ -351,7 +362,7 @@ class Slice(SliceState):
         return step
 
     def release(self, step: int) -> None:
-        """End one `hold` of ``step``."""
+        """Undo one call of `hold` that returned ``step``; the last one lets the step be freed."""
         held = self.held[step]
         held.readers -= 1
         if not held.readers:

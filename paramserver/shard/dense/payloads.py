@@ -22,7 +22,9 @@ from paramserver.shard.table import ShardTable, record_vectors
 
 
 class Payload(ABC):
-    """Turns the totals of one BSP step into the new state of ``slices``, whose step is complete.
+    """The interface for applying a complete BSP step to one kind of state, such as weights or rows.
+
+    Its input is each slice's *total*, which is the sum of all pushes of the step.
 
     Creating a payload allocates all that it needs, and may fail without changing anything. `plan` and
     `publish` cannot fail.
@@ -59,7 +61,10 @@ class Payload(ABC):
 
 
 class DenseWeights(Payload):
-    """Applies the table's optimizer to the mean gradient, and keeps that for backups that replay it."""
+    """Applies a BSP step's mean gradient to the dense weights, with the table's optimizer.
+
+    It also keeps the gradient if a backup is going to replay the step.
+    """
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
         super().__init__(table, slices)
@@ -157,7 +162,7 @@ class MeanWeights(Payload):
         self._outputs = [table.buffers.empty(slice_.size) for slice_ in slices]
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
-        """Return the divisions by the number of examples."""
+        """Return the operations that divide each slice's sum by its number of examples."""
         return [
             Average(cast(Floats, total.values), total.examples, out)
             for total, out in zip(totals, self._outputs, strict=True)
@@ -169,12 +174,12 @@ class MeanWeights(Payload):
 
 
 class SolverGradient(Payload):
-    """Stores the total as a solver's vector. The solver changes the weights later."""
+    """Stores a BSP step's summed gradient as a vector, from which a solver later computes weights."""
 
     owns_total = True
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
-        """Keep the totals, which need no further operation."""
+        """Remember the summed gradients for `publish`, and return no operations."""
         self._gradients = [cast(Floats, total.values) for total in totals]
         return []
 
@@ -186,7 +191,7 @@ class SolverGradient(Payload):
 
 
 def payloads_of(spec: TableSpec) -> list[type[Payload]]:
-    """Return a table's kinds of payload, in the order in which they are published."""
+    """Return the `Payload` classes that apply a BSP step to a table, in the order of publishing."""
     if spec.combine == "update":
         return [SparseRows, DenseWeights] if spec.rows else [DenseWeights]
     return [MeanWeights if spec.combine == "mean" else SolverGradient]

@@ -263,7 +263,7 @@ class StepWork(Work):
         return slice_ in self._closing
 
     def prepare(self) -> Job:
-        """Return the job that adds the sums, and passes complete steps to the table's payloads."""
+        """Return the job that adds the partial sums, and computes the update of each complete step."""
         table, kinds = self.table, payloads_of(self.table.spec)
         closing = [*filter(table.holds, self._closing)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
@@ -300,7 +300,7 @@ class StepWork(Work):
             self._inputs.pop().free()
 
     def finish(self, job: Job) -> None:
-        """Record the sums of squares, and publish the payloads."""
+        """Record the sums of squares for clipping, and install the results of the completed steps."""
         for slice_, squares in self._measuring.items():
             slice_.sums.square = math.fsum(squares)
         while self._payloads:

@@ -243,7 +243,9 @@ class StepSums:
         return [self._buffer_size] * sum([root.buffers_needed for root in self._roots()])
 
     def plan(self, buffers: Iterator[Floats], inputs: list[SubtreeSum]) -> list[Sum]:
-        """Return the pending additions, which must run before any later work on the table.
+        """Return the operations that add up the partial sums received so far.
+
+        The caller must run them before any later work on the table.
 
         Args:
             buffers: Yields buffers of the sizes that `buffer_sizes` returned.

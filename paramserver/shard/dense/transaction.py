@@ -35,7 +35,11 @@ from paramserver_kernels.optimizer import Update
 
 
 def is_alone_at(table: ShardTable, worker: PeerId, step: int) -> bool:
-    """Return True if ``worker`` may update a table from ``step`` on, and no other peer is involved."""
+    """Return True if ``worker`` may train a burst on a table, starting at ``step``.
+
+    This shard must hold the only replica of every slice. Each slice must be writable and committed at
+    ``step``, and must not have received a push for it.
+    """
     slices = table.slices.values()
     if not table.is_whole or table.update_limit is not None:
         return False
@@ -50,7 +54,9 @@ def is_alone_at(table: ShardTable, worker: PeerId, step: int) -> bool:
 
 
 class StepTransaction:
-    """Consecutive steps of a dense BSP table, for which `is_alone_at` is True.
+    """Applies a burst of BSP steps to a copy of a dense table, and commits them all at once.
+
+    Create one only if `is_alone_at` is True.
 
     The event loop creates and commits a transaction. In between, one other thread calls `apply`.
 
@@ -107,9 +113,10 @@ class StepTransaction:
 
     @contextmanager
     def working_in(self, weights: Floats) -> Iterator[None]:
-        """Keep the weights of `step` in ``weights`` (float32 [size]), while the caller calls `apply`.
+        """Use ``weights``, float32 [size], as the working copy for the duration of a ``with`` block.
 
-        The array must be the one that the previous transaction has used, unchanged.
+        Call `apply` inside the block; the array then always holds the weights of `step`. If this
+        transaction continues a previous one, pass the same array as before, unchanged.
         """
         if self._copy.current is None:
             arrays, self._new_state = (weights, *self._new_state), ()

@@ -36,19 +36,26 @@ REQUEST_BYTES = 1024
 
 
 class ChunkSum(NamedTuple):
-    """A sum, which is None for zeros. If it has a ``body``, its values are in that request body."""
+    """A partial sum or the total of one chunk of a collective.
+
+    ``values`` is None if the sum is all zeros. ``body`` is the request body whose memory holds the
+    values, or None if they have their own array.
+    """
 
     values: Values | None
     body: HeldBody | None = None
 
     def release(self) -> None:
-        """Give the request body back, if there is one."""
+        """Drop this sum's reference to the request body that holds its values, if there is one."""
         if self.body is not None:
             self.body.release()
 
 
 class Addition(NamedTuple):
-    """Stores the sum of one or two ``operands`` in ``out``. The caller releases them afterwards."""
+    """A queued operation that writes the sum of one or two ``operands`` to ``out``.
+
+    The caller releases the operands after `run`.
+    """
 
     out: Values
     operands: tuple[ChunkSum, ...]
@@ -65,7 +72,7 @@ class Addition(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class ReducedChunk:
-    """One chunk of a collective.
+    """A reducer's state while it adds up one chunk (a range of elements) of a collective's arrays.
 
     Attributes:
         size: The number of elements; 0 if the chunk gathers bytes.
@@ -97,10 +104,11 @@ class ReducedChunk:
         return self.total is not None and not self.additions
 
     def add(self, span: Span, new: ChunkSum, spare: Values | None, *, may_borrow: bool) -> None:
-        """Store the sum of a subtree that is not covered, in place of any sums of parts of it.
+        """Add ``new``, a worker's sum of the parts ``span``, to this chunk.
 
-        ``spare`` receives the result if that cannot stay where it is. It may stay in a request body
-        only if ``may_borrow``.
+        The chunk must not have all those parts yet. Stored sums of some of them are replaced. ``spare``
+        is an array for the result, in case it needs one. If ``may_borrow`` is True, a partial sum may
+        stay in its request body instead of being copied.
         """
         for replaced in self.tree.remove_within(span):
             replaced.release()
@@ -118,14 +126,22 @@ class ReducedChunk:
         return ChunkSum(out)
 
     def own(self, term: ChunkSum, spare: Values | None) -> ChunkSum:
-        """Return ``term``, or its copy in ``spare`` if it is in a request body."""
+        """Return a sum equal to ``term`` that does not keep a request body in memory.
+
+        If ``term`` is in a request body, a copy into ``spare`` is queued in `additions`. Otherwise, or
+        without ``spare``, ``term`` itself is returned.
+        """
         if term.body is None or spare is None:
             return term
         self.additions.append(Addition(spare, (term,)))
         return ChunkSum(spare)
 
     def close(self) -> bool:
-        """Close the chunk if that is possible now; return True if it was."""
+        """Set the chunk's `total` if the chunk is complete; return True if this call has set it.
+
+        The chunk is complete once every live worker has checked in, and either all parts have arrived
+        or one of those workers has sent a total that it received earlier.
+        """
         if self.total is not None or not self.members or not self.members <= self.notes.keys():
             return False
         members = sorted(self.members)
@@ -158,7 +174,9 @@ class ReducedChunk:
 
 
 class Reduction:
-    """A reducer's chunks of one run, under one chain version.
+    """The chunks of one run's collectives that a reducer is adding up or still serving.
+
+    The reducer replaces this object whenever the chain version of the run's table changes.
 
     Args:
         limit: The most bytes that the chunks may hold.
@@ -175,7 +193,9 @@ class Reduction:
         self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
 
     def chunk(self, ref: ChunkRef, arriving: int) -> ReducedChunk | None:
-        """Return the chunk for a request with ``arriving`` bytes, or None if it has been dropped.
+        """Find or create the chunk ``ref``, and check that ``arriving`` more bytes fit in memory.
+
+        The result is None if the chunk belongs to an old collective that has been dropped.
 
         Raises:
             BadMessage: Another request gave the chunk a different size.
@@ -213,7 +233,11 @@ class Reduction:
             chunk.add(span, term, spare, may_borrow=may_borrow)
 
     def restore(self, chunk: ReducedChunk, rank: int, total: ChunkSum) -> None:
-        """Record the total that a worker holds. The caller then checks that worker in."""
+        """Store the chunk's total that worker ``rank`` received before a failover or a move.
+
+        The chunk will serve that total instead of computing another. Call `check_in` for the worker
+        next.
+        """
         spare = self._spare(chunk)
         if total.body is not None:
             total.body.acquire()
@@ -225,7 +249,10 @@ class Reduction:
 
     @staticmethod
     def check_in(chunk: ReducedChunk, rank: int, live: list[int], note: bytes) -> None:
-        """Record that a worker has reached an open chunk."""
+        """Record that worker ``rank`` has reached a chunk, which closes only once all workers have.
+
+        ``live`` lists the workers that it believes to be alive; the chunk stops waiting for any others.
+        """
         chunk.notes[rank] = note
         chunk.members = set(live) if chunk.members is None else chunk.members.intersection(live)
 
@@ -234,19 +261,26 @@ class Reduction:
         self._labels[ref.collective, rank] = ref.signature, label
 
     def oldest_label(self, ref: ChunkRef, oldest: int) -> str | None:
-        """Return the label of rank ``oldest`` if it has begun another collective under this number."""
+        """Detect that a worker has begun another collective than the oldest worker, rank ``oldest``.
+
+        Returns the label of the oldest worker's collective if that has the number of ``ref`` but
+        another signature, and otherwise None.
+        """
         signature, label = self._labels.get((ref.collective, oldest), (ref.signature, ""))
         return label if signature != ref.signature else None
 
     def settle(self, ref: ChunkRef, chunk: ReducedChunk) -> None:
-        """Close a chunk that a request has changed, if possible, and drop what that makes obsolete."""
+        """Close a chunk if it is now complete, and update the count of used memory.
+
+        Call this after each request that changes the chunk. Closing it frees all earlier collectives.
+        """
         if chunk.close() and ref.collective > self.oldest:
             self.drop_before(ref.collective)
         memory = chunk.measure()
         self._memory, chunk.memory = self._memory + memory - chunk.memory, memory
 
     def drop_before(self, collective: int) -> None:
-        """Forget all earlier collectives."""
+        """Free the chunks of all collectives whose number is below ``collective``."""
         self.oldest = collective
         self._labels = {key: one for key, one in self._labels.items() if key[0] >= collective}
         for key in [key for key in self._chunks if key[0] < collective]:

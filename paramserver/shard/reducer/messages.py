@@ -58,10 +58,10 @@ class Received:
 
 @message(89)
 class Contribute(RequestMessage[Received]):
-    """Add the subtree ``[start, stop)`` of a collective's ``parts`` to a chunk.
+    """Send a reducer a worker's sum of the parts ``[start, stop)``, for one chunk of a collective.
 
-    The body has the subtree's sum, or nothing for zeros. In chunk 0, it has the parts' bytes; see
-    `frame`.
+    The range is a subtree of the collective's ``parts`` parts, such as microbatches. The body has the
+    sum, or is empty for zeros. In chunk 0, it has the parts' bytes instead, joined with `frame`.
     """
 
     chunk: ChunkRef
@@ -88,7 +88,9 @@ class ChunkTotal:
 
 @message(91)
 class AwaitTotal(RequestMessage[ChunkTotal]):
-    """Check a worker in at a chunk, and long-poll for its total. In chunk 0, the body is a note.
+    """Tell a reducer that a worker has reached a chunk, and long-poll for the chunk's total.
+
+    For chunk 0, the body is the worker's note, which all workers receive with the total.
 
     Attributes:
         rank: The worker.
@@ -106,7 +108,11 @@ class AwaitTotal(RequestMessage[ChunkTotal]):
 
 @message(92)
 class RestoreTotal(RequestMessage[Received]):
-    """Check a worker in at a chunk whose total, the body, it got under an earlier chain version."""
+    """Send a reducer a chunk's total that the worker received before a failover or a move.
+
+    The body is the total. The reducer serves it to the workers that still lack it, so that all get the
+    same bytes.
+    """
 
     chunk: ChunkRef
     rank: Rank
@@ -114,12 +120,18 @@ class RestoreTotal(RequestMessage[Received]):
 
 
 def reducers(cluster_map: ClusterMap, entry: TableEntry) -> list[Member]:
-    """Return the primaries of a run's table. They take the chunks of each collective in turn."""
+    """Return the peers that add up a script's gradients: the primaries of the run's table.
+
+    The chunks of each collective are assigned to them in round-robin order.
+    """
     return [cluster_map.members[i] for i in dict.fromkeys(b.chain[0] for b in entry.blocks)]
 
 
 def frame(items: Iterable[bytes]) -> bytes:
-    """Join byte strings with their lengths. The concatenation of two results is again a result."""
+    """Join byte strings, each prefixed with its length, so that `unframe` can split them again.
+
+    Two results can be concatenated without decoding them.
+    """
     return b"".join([piece for item in items for piece in (_LENGTH.pack(len(item)), item)])
 
 

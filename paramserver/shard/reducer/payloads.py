@@ -19,14 +19,15 @@ from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 
 
 def payload_size(codec: Codec, size: int) -> int:
-    """Return the bytes of a chunk with ``size`` finite elements."""
+    """Return the size in bytes of a chunk of ``size`` finite elements after `compress`."""
     return 4 * min(codec.layout(size).words, size)
 
 
 def compress(codec: Codec, values: Floats, residual: Floats | None = None) -> Bytes:
-    """Return the payload of float32 ``values``, with error feedback if there is a ``residual``.
+    """Compress a chunk's float32 ``values`` for sending, with error feedback in ``residual`` if given.
 
-    A plain payload is a view of ``values``, and leaves the residual unchanged.
+    Values that the codec cannot represent or would not shrink are sent uncompressed. The result is then
+    a view of ``values``, and the residual is unchanged.
     """
     words = payload_size(codec, values.size) // 4
     if words == values.size or not is_bounded(values):
@@ -37,7 +38,7 @@ def compress(codec: Codec, values: Floats, residual: Floats | None = None) -> By
 
 
 def compress_total(name: CodecName, total: Floats) -> Bytes:
-    """Return the payload of a sum of decoded contributions.
+    """Compress a chunk's total with the codec ``name``, for a reducer's reply to the workers.
 
     A reducer has no error feedback, so top-k keeps every value that some worker has sent.
     """

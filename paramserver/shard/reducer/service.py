@@ -52,7 +52,9 @@ class _Served(NamedTuple):
 
 
 class Reducer:
-    """Adds up the chunks of the runs of whose tables this peer is a primary.
+    """The shard's service that adds up the arrays, such as gradients, of a script's workers.
+
+    It serves a run if this peer is a primary of the run's table.
 
     Args:
         me: This peer.
@@ -67,10 +69,10 @@ class Reducer:
         self._changes = Notifier()  # the topic is a chunk's number
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
-        """Start over with each table whose chain version has changed.
+        """Adopt a new cluster map, discarding the sums of each run whose chain version has changed.
 
-        This is necessary even if the chunks stay here. This peer may have missed a version under which
-        another peer has computed their totals.
+        The workers then send their sums again. This is necessary even if the same chunks stay on this
+        peer, which may have missed a map in which another peer computed their totals.
         """
         before, self._served = self._served, {}
         for run in cluster_map.runs.values():

@@ -97,7 +97,10 @@ class OutgoingBatch(NamedTuple):
             self.local.commit()  # a new primary's first batch need not contain weights
 
     def charge(self) -> tuple[int, int]:
-        """Return what the batch counts toward `MAX_BODY_BYTES` and toward `MAX_ENTRIES`."""
+        """Return the batch's cost in bytes and in log entries, which limits the batches per message.
+
+        The limits are `MAX_BODY_BYTES` and `MAX_ENTRIES`.
+        """
         # The successor reports no progress while it decodes, and top-k data can grow a thousandfold.
         # So each element to decode is charged at least 4 bits.
         size = max(sum([array.nbytes for array in self.body]), self.decoded // 2)

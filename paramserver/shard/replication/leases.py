@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class LeaseRenewer:
-    """Asks successors to confirm their chain versions.
+    """Renews primaries' read leases by asking their backups to confirm the chain versions.
 
     Attributes:
         sender: Renews the leases of each (table, successor) that is passed to its ``wake``.
@@ -59,7 +59,7 @@ class LeaseRenewer:
             self._published.notify(name)
 
     async def confirm(self, table: ReplicatedTable, refs: Iterable[SliceRef]) -> list[SliceRef]:
-        """Return those of ``refs`` whose chain version this replica and all after it are at."""
+        """Return the slices in ``refs`` whose chain version this replica and all later ones confirm."""
         groups: dict[PeerId | None, list[SliceRef]] = {}
         for ref in refs:
             local = table.slices.get(ref.slice)

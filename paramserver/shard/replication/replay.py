@@ -82,7 +82,9 @@ def payload_size(table: ShardTable, batch: SliceBatch, update: StepUpdate | Roun
 def gather_pushes(
     table: ShardTable, batch: SliceBatch, payload: Floats, staging: Staging | None
 ) -> LastUpdate | None:
-    """Return a batch's update with its gradient, or with one array for each of its compressed pushes.
+    """Collect the gradient or the compressed pushes from which a backup replays a batch's update.
+
+    They come from ``payload``, or from ``staging`` if a worker has sent them to the backup directly.
 
     The result is None if the update refers to sums that are not in ``staging``. The caller must have
     checked the batch with `payload_size`.

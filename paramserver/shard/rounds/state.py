@@ -42,7 +42,7 @@ def require_rounds(table: ShardTable) -> None:
 def slices_without(
     table: ShardTable, slices: Sequence[Slice], message: JoinRound | AwaitRound
 ) -> list[Slice]:
-    """Return those of ``slices`` that have neither applied a push nor hold it in a round.
+    """Return the slices to which a DiLoCo push is new: neither applied nor waiting in a round.
 
     Raises:
         Rejected, NotReady: The table has no rounds, or accepts no pushes now.

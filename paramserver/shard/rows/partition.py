@@ -134,7 +134,7 @@ class RowMemory:
         return self.dense + sum([one.nbytes for one in self.partitions if not one.tentative])
 
     def frozen(self) -> RowMemory:
-        """Return a copy with the current usage, whose `require_room` another thread may call."""
+        """Return a snapshot of the memory usage, on which another thread may call `require_room`."""
         copy = RowMemory(self.shard, self.limit)
         copy.dense = self._held
         return copy
@@ -294,7 +294,11 @@ class RowPartition:
                 self._sweep(index, table.expire_after, len(after[index].keys))
 
     def defer(self, after: Sequence[RowBlock]) -> None:
-        """Log the next update, and leave it to `write_chunk` to store its records ``after``."""
+        """Accept an update that is too large to write at once, and queue it in `unwritten`.
+
+        ``after`` has the new records, one block per store. The update count advances now, and the
+        caller must then store the records with `write_chunk` or `flush`.
+        """
         before = [RowBlock(block.keys, np.empty_like(block.values)) for block in after]
         self.n += 1
         self._append(before, after)
@@ -328,7 +332,11 @@ class RowPartition:
         self.apply(after, [(s, store.take(s)) for store, s in zip(self.stores, slots, strict=True)])
 
     def skip_to(self, n: int) -> None:
-        """Advance a backup's update count to ``n``, because the logs that follow are merged ones."""
+        """Advance a backup's update count to ``n`` without changing any row.
+
+        Call this before applying merged redo logs, of which there are fewer than the updates that they
+        cover.
+        """
         if n > self.n:
             self.n = n
             self.trim(0, 0)
@@ -449,12 +457,12 @@ class RowSnapshot:
         self._changed = [changed.arrays() for changed in partition.changed]
 
     def track_changes(self, checkpoint: str) -> None:
-        """Make the partition track the keys that change after this snapshot, which is ``checkpoint``.
+        """Start recording which keys change after this snapshot, for the next incremental checkpoint.
 
-        The invariant is that an increment is written only on top of the very checkpoint that its keys
-        were tracked from. Each try of a checkpoint has another name, and the keys are neither
-        replicated nor stored. After a failed try, a failover or a restore, the names therefore differ,
-        and the slice is written in full.
+        ``checkpoint`` is the name of the checkpoint that saves this snapshot. An increment is valid
+        only on top of exactly that checkpoint. Each try of a checkpoint has another name, and the keys
+        are neither replicated nor stored. After a failed try, a failover or a restore, the names
+        therefore differ, and the slice is written in full.
         """
         partition = self.partition
         tracked = [ChangedKeys() for _ in partition.stores]
@@ -467,11 +475,17 @@ class RowSnapshot:
         partition.changed_since, partition.changed = checkpoint, tracked
 
     def changed_keys(self, store: int) -> Keys:
-        """Return the keys that were written or deleted since `changed_since`, unsorted and repeated."""
+        """Return the keys that were written or deleted since the checkpoint `changed_since`.
+
+        They are unsorted, and may contain duplicates.
+        """
         return np.concatenate([np.empty(0, np.uint64), *self._changed[store]])
 
     def read_changed(self, store: int, keys: Keys) -> RowBlock:
-        """Like `read`, but a key that has no row gets a record of NaN, which deletes it."""
+        """Return the pinned records of ``keys`` for an incremental checkpoint.
+
+        Unlike with `read`, a key that has no row gets a record of NaN, which marks the row as deleted.
+        """
         records = np.full((len(keys), self.partition.widths[store]), np.nan, np.float32)
         present = self.read(store, keys)
         records[keys.searchsorted(present.keys)] = present.values

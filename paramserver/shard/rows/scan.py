@@ -17,7 +17,9 @@ MAX_INLINE_SORT = 1 << 16
 async def read_pinned(
     snapshot: RowSnapshot, store: int, *, changed: bool = False
 ) -> AsyncGenerator[RowBlock]:
-    """Yield all pinned records of a store in ascending order of keys, as non-empty blocks.
+    """Yield all records of one row store in a snapshot, in blocks with ascending keys.
+
+    No block is empty, and other tasks may run between two blocks.
 
     Every replica yields the same records for the same version. The generator holds the sorted keys in
     memory, which takes 8 bytes per row.
@@ -44,16 +46,17 @@ async def _flush_gradually(partition: RowPartition) -> None:
 
 
 def chunk_rows(width: int) -> int:
-    """Return the number of records of ``width`` columns in a chunk."""
+    """Return how many records of ``width`` columns to read at a time; see `CHUNK_BYTES`."""
     return max(CHUNK_BYTES // (KEY_BYTES + 4 * width), 1)
 
 
 def sorted_keys(
     snapshot: RowSnapshot, store: int, *, changed: bool = False
 ) -> asyncio.Future[Keys]:
-    """Return a future of the sorted, distinct keys of a store's pinned, or ``changed``, records.
+    """Sort the distinct keys of one row store in a snapshot, and return a future of the result.
 
-    The result may also contain keys that have no row in the snapshot.
+    With ``changed``, only the keys that have changed since the last checkpoint are included. The result
+    may also contain keys that have no row in the snapshot.
     """
     loop = asyncio.get_running_loop()
     keys = snapshot.changed_keys(store) if changed else snapshot.keys(store)

@@ -136,7 +136,10 @@ class RowStore:
         return self._records.array.take(slots, axis=0)
 
     def keys(self) -> Keys:
-        """Return the distinct keys of the slots from 1 on, which may include those of deleted rows."""
+        """Return a copy of all stored keys, unsorted.
+
+        It may include the keys of deleted rows.
+        """
         return self._keys.array[1 : self._end].copy()
 
     def lowest_keys(self, start: int, count: int) -> Keys:

@@ -125,7 +125,7 @@ def missing_bytes(partition: RowPartition, rows: Rows) -> int:
 
 
 class BlockSum(NamedTuple):
-    """Two blocks that are too large to be added on the event loop, and their total bytes."""
+    """A postponed addition of two blocks of row gradients that are too large for the event loop."""
 
     left: RowBlock | BlockSum
     right: RowBlock | BlockSum
