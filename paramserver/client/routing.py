@@ -250,7 +250,11 @@ class Router:
     async def unless(
         self, is_outdated: Callable[[TableEntry], bool], work: Coroutine[Any, Any, T]
     ) -> T | None:
-        """Await ``work``, but cancel it and return None once the table's entry ``is_outdated``."""
+        """Await ``work`` and return its result, unless a new cluster map makes it pointless.
+
+        ``is_outdated`` is called with the table's entry in the current map and in each new one. Once it
+        returns True, ``work`` is canceled and the result is None.
+        """
         view, scope = self.source.view, asyncio.timeout(None)
 
         def check() -> None:

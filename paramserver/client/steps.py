@@ -45,7 +45,7 @@ MAX_ORDERING_DELAY = 0.25
 
 @dataclass(slots=True)
 class Overlapped:
-    """What a push shares with the computations before and after it.
+    """The state with which a BSP push overlaps the backward pass before it and the next forward pass.
 
     Attributes:
         staged: For each slice that was sent ahead, the task that returns its token, or 0 if it failed.

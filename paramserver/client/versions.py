@@ -21,7 +21,10 @@ from paramserver.errors import DeadlineExceeded, ParamserverError, StepGone
 from paramserver.shard.messages import MAX_HOLD_SECONDS, HoldStep, ReleaseStep
 
 MAX_HELD_READS = 8
-"""How often a pull reads a held step. It reads again if a hold has expired, or its slice has moved."""
+"""The most times that a pull reads a BSP step that the shards keep for it.
+
+It has to read again if a shard has stopped keeping the step, or a slice has moved.
+"""
 RELEASE_TIMEOUT = 1.0
 """Seconds that a pull waits for the shards to release its hold, which otherwise expires."""
 
@@ -53,7 +56,11 @@ class StepSearch:
         self._lead = 0
 
     def on_held(self, steps: Collection[int]) -> bool:
-        """Take the steps that the slices hold; return True if `step` is now held by all of them."""
+        """Process the shards' replies to `HoldStep`; return True if all slices now hold `step`.
+
+        ``steps`` are the steps that the slices hold. If the result is False, `step` is the one to ask
+        for next.
+        """
         low, high = min(steps), max(steps)
         if self.oldest <= low and (low == high or low < self.step):
             self.step, self._lead = low, self._lead // 4
@@ -64,7 +71,9 @@ class StepSearch:
 
 
 async def read_one_step(router: Router, read: Read, step: int | None) -> None:
-    """Call ``read`` until it has read one step from all slices, or just once unless the table is BSP.
+    """Pull weights that all belong to the same BSP step, calling ``read`` as often as necessary.
+
+    For a table that does not use BSP, ``read`` is called once.
 
     Args:
         router: The table's router.

@@ -14,7 +14,9 @@ MAX_IN_FLIGHT = 256
 
 
 class PushWindow:
-    """The sending side of the sliding window in `paramserver.shard.dedup`.
+    """Numbers a table handle's pushes, and limits how many of them are unacknowledged.
+
+    This is the sending side of the sliding window in `paramserver.shard.dedup`.
 
     A shard remembers a handle's pushes from the oldest unacknowledged one on, and at most `MAX_UNACKED`
     of them. So a push waits for its number, in order of arrival, until it fits in that window. The wait
@@ -60,7 +62,7 @@ class PushWindow:
             del turn  # a failed future and this frame would form a reference cycle
 
     def close(self, sequence: int) -> None:
-        """Record that a push is acknowledged or abandoned, and give its place to those that wait."""
+        """Record that push ``sequence`` is acknowledged or abandoned, and let waiting pushes start."""
         del self._in_flight[sequence]
         while self._waiting and self._has_room:
             if not (turn := self._waiting.popleft()).done():
