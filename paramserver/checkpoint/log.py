@@ -93,7 +93,8 @@ def _own_position(key: str) -> LogPosition | None:
     For example, a user's copy of a checkpoint's folder with the suffix ``.bak`` belongs to none.
     """
     position, rest = parse_position(key)
-    return position if (_IN_LOG if key.startswith("log/") else _IN_FOLDER).fullmatch(rest) else None
+    pattern = _IN_LOG if key.startswith("log/") else _IN_FOLDER
+    return position if pattern.fullmatch(rest) else None
 
 
 class LogListing(NamedTuple):
@@ -206,7 +207,8 @@ class CheckpointLog:
         """
         conflicts = 0
         while (listing := self.listing()).next.segment < segment and not listing.dropped:
-            conflicts += not self.directory.create(f"log/{listing.next}.json", b"")
+            if not self.directory.create(f"log/{listing.next}.json", b""):
+                conflicts += 1
             if conflicts > MAX_SEAL_CONFLICTS:
                 raise NotReady(f"cannot take over {self.location}: another process keeps writing")
         self._check_writable(listing, segment)

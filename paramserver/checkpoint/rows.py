@@ -199,7 +199,8 @@ class MappedRows:
 
     def _verify(self, file: TensorFile) -> None:
         name, last = checksums_tensor(self.name), np.empty(0, np.uint64)
-        checksums, position = file.read(name) if name in file.tensors else None, 1
+        checksums = file.read(name) if name in file.tensors else None
+        position = 1
         if checksums is not None and dense_checksum(file.metadata) not in (None, int(checksums[0])):
             raise self._corrupt(
                 "it belongs to another model; was the file only partly overwritten?"

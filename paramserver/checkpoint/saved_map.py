@@ -75,5 +75,6 @@ async def keep_map_saved(
             await write(cluster_map)
             saved, failing = state, False
         except ParamserverError as error:
-            level, failing = logging.DEBUG if failing else logging.WARNING, True
+            level = logging.DEBUG if failing else logging.WARNING
+            failing = True
             log.log(level, "cannot save the cluster's ID and map for a restart: %s", error)

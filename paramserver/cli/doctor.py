@@ -49,7 +49,12 @@ def doctor(
             raise UserError("--tune and --report cannot be combined: run one after the other")
         from paramserver.monitor import report_devices, run_checks, tune_devices  # slow to import
 
-        action = tune_devices if tune else report_devices if report else run_checks
+        if tune:
+            action = tune_devices
+        elif report:
+            action = report_devices
+        else:
+            action = run_checks
         raise SystemExit(run_loop(action(device, partial(print, flush=True))))
     if device is not None or tune or report:
         raise UserError(

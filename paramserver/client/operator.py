@@ -250,7 +250,8 @@ class Operator(Client):
 
 
 def _items_left(status: DrainStatus) -> int:
-    return status.slices + status.schedulers + status.working
+    workers = 1 if status.working else 0
+    return status.slices + status.schedulers + workers
 
 
 def _describe(status: DrainStatus) -> str:

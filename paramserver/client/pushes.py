@@ -73,8 +73,9 @@ class NumberedPush:
         group, tickets = call.group, self._tickets
         if not (is_retry := whole[0] in tickets):
             tickets.update(dict.fromkeys(whole, self.window.ticket))
-        for index in group.indices if is_retry else ():
-            self.refusals.pop(index, None)  # there may be room by now
+        if is_retry:
+            for index in group.indices:
+                self.refusals.pop(index, None)  # there may be room by now
         counts, buffers = self.rows.of(group) if self.rows is not None else ((), [])
         while True:
             message = self._message(call, tickets[whole[0]], counts)

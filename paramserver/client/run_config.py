@@ -103,7 +103,12 @@ async def read_run_config(
             (run,) = names
         config = await coordinator.records.get_config(run) if run and run in names else None
     if config is None:
-        what = f"no run {run!r}" if run is not None else "several runs" if names else "no run"
+        if run is not None:
+            what = f"no run {run!r}"
+        elif names:
+            what = "several runs"
+        else:
+            what = "no run"
         available = ", ".join(names) or "none"
         raise UserError(f"cluster {cluster.name} has {what}; available: {available}")
     return config

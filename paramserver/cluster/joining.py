@@ -123,13 +123,14 @@ async def register(info: MemberInfo, members: Members, *, session_timeout: float
         ConfigurationError: Only one of this shard and another shard has ``cluster.storage`` set.
     """
     known = await members.read()
-    for other in known if "shard" in info.roles else ():
-        differs = bool(other.storage) != bool(info.storage)
-        if "shard" in other.roles and other.name != info.name and differs:
-            raise ConfigurationError(
-                f"cluster.storage is set on {info.name if info.storage else other.name}, but not on "
-                f"{other.name if info.storage else info.name}: set it on all shards or on none"
-            )
+    if "shard" in info.roles:
+        for other in known:
+            differs = bool(other.storage) != bool(info.storage)
+            if "shard" in other.roles and other.name != info.name and differs:
+                raise ConfigurationError(
+                    f"cluster.storage is set on {info.name if info.storage else other.name}, but not "
+                    f"on {other.name if info.storage else info.name}: set it on all shards or on none"
+                )
     # A peer that has crashed at this address stays a member until its session expires.
     loop = asyncio.get_running_loop()
     deadline = loop.time() + PREDECESSOR_WAIT_SESSIONS * session_timeout

@@ -274,7 +274,9 @@ class RunEntry(FrozenModel):
     @property
     def waits_for(self) -> str | None:
         """The reason why the leader gives this run no workers, or None if the run may have workers."""
-        return PAUSED if self.paused else STARVED if self.starved else None
+        if self.paused:
+            return PAUSED
+        return STARVED if self.starved else None
 
     def supersedes(self, spec: RunSpec) -> bool:
         """Return True if ``spec`` is outdated, compared with this entry of the run.
@@ -568,10 +570,10 @@ class ClusterMap(FrozenModel):
         If no chain changes, this map itself is returned.
         """
         before = self.chains
-        after = [
-            old if (new := change(old)) == old else new._replace(chain_version=self.revision + 1)
-            for old in before
-        ]
+        after = []
+        for old in before:
+            new = change(old)
+            after.append(old if new == old else new._replace(chain_version=self.revision + 1))
         return self._with_all_chains(after) if after != before else self
 
     def with_table_chains(self, table: str, chains: Sequence[Chain]) -> ClusterMap:

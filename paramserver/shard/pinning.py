@@ -66,7 +66,7 @@ def can_pin_previous(spec: TableSpec) -> bool:
     BSP slices retain the weights of the previous step, and the undo log of their rows includes the
     rows' optimizer state. The optimizer state of dense weights, however, is updated in place.
     """
-    has_dense_state = spec.size and state_count(spec.optimizer.name)
+    has_dense_state = spec.size > 0 and state_count(spec.optimizer.name) > 0
     return spec.consistency == "bsp" and not has_dense_state
 
 

@@ -157,13 +157,13 @@ class Shard:
                 self._store.drop(name)
         self._holds.release_lost(self._store.tables)
         staging = self._store.staging
-        self._store.staging = {
-            name: old
-            if (old := staging.get(name)) and old.attempt == entry.attempt
-            else Staging(entry)
-            for name, entry in cluster_map.tables.items()
-            if entry.spec.has_dense_steps
-        }
+        self._store.staging = {}
+        for name, entry in cluster_map.tables.items():
+            if entry.spec.has_dense_steps:
+                kept = staging.get(name)
+                if kept is None or kept.attempt != entry.attempt:
+                    kept = Staging(entry)
+                self._store.staging[name] = kept
         if any(entry.spec.rows or entry.spec.compression for entry in cluster_map.tables.values()):
             self._store.memory.dense = sum(
                 table_bytes(entry.spec, entry.replicas)

@@ -281,7 +281,8 @@ class Slice(SliceState):
         """Install ``array`` as the current weights, advancing the update count and the BSP step."""
         old = self.weights
         self.n += 1
-        self.step += self.has_steps
+        if self.has_steps:
+            self.step += 1
         self.current = Weights(array, self.n, self.step)
         self.bounded, self.last_update = bounded, None
         if self.has_steps:

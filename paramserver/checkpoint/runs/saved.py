@@ -248,9 +248,10 @@ def _some(names: Sequence[str]) -> str:
 
 def newest_manifest(run: Path) -> Manifest | None:
     """Return the newest intact manifest of the run with this directory or URL, without any warning."""
-    for position in open_log(run).listing().checkpoints if has_checkpoints(run) else ():
-        with contextlib.suppress(BadCheckpoint):
-            return open_log(run).read(position)
+    if has_checkpoints(run):
+        for position in open_log(run).listing().checkpoints:
+            with contextlib.suppress(BadCheckpoint):
+                return open_log(run).read(position)
     return None
 
 

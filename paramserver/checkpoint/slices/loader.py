@@ -116,7 +116,8 @@ class SliceLoader:
                 raise BadCheckpoint(
                     f"{checkpoints.location} holds another table than {table.name!r}"
                 )
-            await gather_or_cancel(map(load, [iter(_unloaded(table))] * THREADS))
+            remaining = iter(_unloaded(table))  # shared, so that each slice is loaded by one task
+            await gather_or_cancel(load(remaining) for _ in range(THREADS))
         except BadCheckpoint as error:
             raise with_advice(error, checkpoints) from None
 

@@ -343,7 +343,8 @@ class SliceWriter:
         try:
             await self._settle(work, exact=message.exact)
             writers = ROW_WRITERS if work.table.spec.rows else THREADS
-            await gather_or_cancel(map(write, [iter(work.slices)] * writers))
+            remaining = iter(work.slices)  # shared, so that each slice is written by one task
+            await gather_or_cancel(write(remaining) for _ in range(writers))
             return [written[slice_.index] for slice_ in work.slices]
         except ParamserverError as error:
             return error.copy()
@@ -423,7 +424,10 @@ class SliceWriter:
                 pause.saved = None
             holds = is_current and (self.shutting_down or bool(pause.leaving & replicas))
             if (table := self.store.tables.get(name)) is not None:
-                table.update_limit = (0 if pause.saved else pause.limit) if holds else None
+                if holds:
+                    table.update_limit = 0 if pause.saved else pause.limit
+                else:
+                    table.update_limit = None
             if not holds:
                 del self._pauses[name]
 

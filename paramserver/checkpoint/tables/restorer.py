@@ -181,11 +181,13 @@ class Restorer:
         tables, ambiguous = tables_to_restore(before, stored.tables, lost)
         tables = {name: table for name, table in tables.items() if table.folder not in held}
         problems = [f"cannot restore a table: {error}" for error in (*stored.errors, *ambiguous)]
-        for name in sorted(lost - tables.keys()) if not problems else ():
-            log.warning(
-                "table %s has lost all replicas of a slice, and has no checkpoint: drop it", name
-            )
-            self._unsaved.add((name, before.tables[name].attempt))
+        if not problems:
+            for name in sorted(lost - tables.keys()):
+                log.warning(
+                    "table %s has lost all replicas of a slice, and has no checkpoint: drop it",
+                    name,
+                )
+                self._unsaved.add((name, before.tables[name].attempt))
         self._say([*problems, *waits])
         if self._awaits_shards(tables):
             return

@@ -55,7 +55,8 @@ class Records:
             BadVersion: The stored configuration is no longer ``previous``.
             StoreError: See `Documents.compare_and_set`.
         """
-        path, version = self.layout.config(run), previous.version if previous else ABSENT
+        path = self.layout.config(run)
+        version = previous.version if previous else ABSENT
         if previous is not None and version == ABSENT:  # unreadable, but may be deletable
             await self.documents.delete(path)
         if config is not None:

@@ -223,7 +223,9 @@ def _candidates_and_held(
     view: LeaderView, spec: RunSpec | RunEntry
 ) -> tuple[Sequence[str], Sequence[str]]:
     candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
-    held = () if run is None else candidates if run.workers is None else run.workers
+    held: Sequence[str] = ()
+    if run is not None:
+        held = candidates if run.workers is None else run.workers
     if not view.quiesced:  # they are probably still at work, and about to register again
         candidates = [*candidates, *(name for name in held if name not in view.present)]
     return candidates, held

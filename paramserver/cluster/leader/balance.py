@@ -62,10 +62,11 @@ def next_move(layout: Layout, hosts: Sequence[str], limit: int) -> Move | None:
                 return
 
     def as_backup(chain: Replicas, receiver: int) -> Iterator[tuple[int, Replicas]]:
-        for donor in chain[1:] if receiver not in chain else ():
-            target = (*(shard for shard in chain if shard != donor), receiver)
-            if keeps_hosts(chain, target):
-                yield donor, target
+        if receiver not in chain:
+            for donor in chain[1:]:
+                target = (*(shard for shard in chain if shard != donor), receiver)
+                if keeps_hosts(chain, target):
+                    yield donor, target
 
     return _best_move(layout, primaries, as_primary, limit) or _best_move(
         layout, held, as_backup, limit
@@ -115,7 +116,8 @@ def _boundaries(left: Replicas, old: Replicas, new: Replicas, right: Replicas) -
     chains of its neighbors. Adjacent ranges with the same chain share one entry (a block), so the
     result may be negative.
     """
-    return (left != new) + (right != new) - (left != old) - (right != old)
+    neighbors = left, right
+    return neighbors.count(old) - neighbors.count(new)
 
 
 def merge(layout: Layout) -> Layout:

@@ -191,12 +191,12 @@ def missing_replicas(view: LeaderView, run: str) -> set[PeerId]:
 
     A replica is usable if it is registered and the leader can reach it.
     """
-    return {
-        m.id
-        for c in view.map.chains_of_run(run)
-        if not any(is_registered(view, p.id) and p.id not in view.unreachable for p in c.members)
-        for m in c.members
-    }
+    missing: set[PeerId] = set()
+    for chain in view.map.chains_of_run(run):
+        peers = [member.id for member in chain.members]
+        if not any(is_registered(view, peer) and peer not in view.unreachable for peer in peers):
+            missing.update(peers)
+    return missing
 
 
 def unreachable_replicas(view: LeaderView) -> set[PeerId]:

@@ -75,7 +75,8 @@ def rebalance(view: LeaderView) -> ClusterMap:
         return view.map
     avoided_by = avoided_shards(view, view.map)
     for (kind, name), same in groupby(chains, key=lambda chain: chain.owner):
-        own, usable = [*same], available - avoided_by[name] if name in avoided_by else available
+        own = [*same]
+        usable = available - avoided_by[name] if name in avoided_by else available
         if kind == "table" and all(
             not chain.in_transition and usable.issuperset(chain.members) for chain in own
         ):

@@ -38,7 +38,9 @@ class RecoveryTimer:
         """Update the timers, and return the missing peers still within a run's recovery timeout."""
         now = self._awake.read(now)
         previous, self._missing_since = self._missing_since, {}
-        for run, spec in view.runs.items() if view.quiesced else ():
+        if not view.quiesced:
+            return frozenset()
+        for run, spec in view.runs.items():
             missing = set[tuple[str, int]](
                 missing_replicas(view, run) if run in view.map.runs else ()
             )

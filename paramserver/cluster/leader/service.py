@@ -511,7 +511,8 @@ class Leader:
         if needs_merge(own, current, self.detector.me):
             current = merged(current, own)
         current = await self._with_members_maps(current, replies)
-        for saved in await self._saved_maps() if current.recovering else ():
+        saved_maps = await self._saved_maps() if current.recovering else []
+        for saved in saved_maps:
             if is_related(saved, current) and needs_merge(saved, current):
                 current = merged(current, saved)
         version = document.version if document is not None else ABSENT

@@ -154,7 +154,8 @@ class RowsSpec(FrozenModel):
 
         A row has its weights and its optimizer state. If rows expire, it also records its last update.
         """
-        return self.dim + self.optimizer.state_columns(self.dim) + (self.expire_after is not None)
+        stamp_columns = 0 if self.expire_after is None else 1
+        return self.dim + self.optimizer.state_columns(self.dim) + stamp_columns
 
 
 # Keys

@@ -168,7 +168,12 @@ def _report_connections(findings: Findings, results: Sequence[_Result], port: in
     for result in results:
         back = "not tested"
         if result.back is not None:
-            back = "ok" if result.back.connected else "same host" if result.same_host else "FAILED"
+            if result.back.connected:
+                back = "ok"
+            elif result.same_host:
+                back = "same host"
+            else:
+                back = "FAILED"
         if back == "FAILED":
             blocked.append(result)
         forth = "ok" if result.error is None and not result.loses_large else "FAILED"

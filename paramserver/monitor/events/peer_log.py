@@ -182,7 +182,10 @@ class _Debouncer:
 
     def changed(self, condition: bool, now: float) -> bool:
         """Update the flag from `condition`; return True if the flag changed."""
-        self._since = None if not condition else now if self._since is None else self._since
+        if not condition:
+            self._since = None
+        elif self._since is None:
+            self._since = now
         before, self._set = self._set, self._since is not None and now - self._since >= DEBOUNCE
         return before != self._set
 

@@ -216,7 +216,8 @@ class _Content:
         }
         if not total:  # a script's length may be unknown
             del fields["percent"]
-        speed, first = run["samples_per_second"] if total else 0, self.first or run
+        speed = run["samples_per_second"] if total else 0
+        first = self.first or run
         # The run's own mean includes the attempts before a resume, which may have had other workers.
         if total and run["examples"] > first["examples"] > 0 and run["seconds"] > first["seconds"]:
             speed = (run["examples"] - first["examples"]) / (run["seconds"] - first["seconds"])

@@ -41,9 +41,8 @@ def find_slow_host(
     regular.sort(key=lambda item: item[1].seconds / item[1].size)
     best = dict(reversed(regular))
     on_fast = {host for pair in best if not _is_slow(best[pair], regular[0][1]) for host in pair}
-    suspects = [
-        host for host in {h for pair in best for h in pair} - on_fast if host in shard_hosts
-    ]
+    measured_hosts = {host for pair in best for host in pair}
+    suspects = [host for host in measured_hosts - on_fast if host in shard_hosts]
     if len(suspects) != 1:
         return None
     holds_back = any(

@@ -189,7 +189,7 @@ class _Costs:
         # The parts of an array that cross the busiest worker's link, and the busiest shard's.
         on_primary = exchange.local_workers == workers
         self._worker_arrays = 1 - 1 / exchange.primaries if on_primary else 1.0
-        remote = workers - (exchange.local_workers == exchange.primaries)
+        remote = workers - 1 if exchange.local_workers == exchange.primaries else workers
         self._shard_arrays = exchange.share * remote
         self._trip = _Time(latency=link.round_trip if self._worker_arrays else 0.0)
         # Backups that are no primary forward the later hops.
@@ -227,8 +227,9 @@ class _Costs:
         own = math.ceil(count / self._workers)
         compute = own * microbatch + (own - pushes) * timings.add
         clips = spec.table.optimizer.clip_norm is not None
-        trips = 1 + (exchange.compressed and exchange.remote_pulls > 0)
-        trips += clips and (exchange.slices if exchange.by_slice else exchange.primaries) > 1
+        trips = 2 if exchange.compressed and exchange.remote_pulls > 0 else 1
+        if clips and (exchange.slices if exchange.by_slice else exchange.primaries) > 1:
+            trips += 1
         requests = trips * (exchange.share * exchange.slices if exchange.by_slice else 1)
         if exchange.cluster.machines == 1 and spec.mode == "gradient" and not exchange.compressed:
             requests = 0  # a lone peer applies its own steps, in bursts
@@ -237,8 +238,10 @@ class _Costs:
         if exchange.served:  # the workers wait for the backups' replays too
             updates += self._hops * timings.update
             updates += exchange.replicas * CHECKSUM_PASSES * timings.add
-            decodes += self._hops * exchange.pushes * (exchange.replicated < self._table_bytes)
-        coding = (pushes + exchange.share * bool(exchange.remote_pulls)) * self._codec.encode
+            if exchange.replicated < self._table_bytes:
+                decodes += self._hops * exchange.pushes
+        encodes = pushes + exchange.share if exchange.remote_pulls else pushes
+        coding = encodes * self._codec.encode
         coding += (exchange.remote_pulls + exchange.share * decodes) * self._codec.decode
         work = _Time(compute=compute, requests=self._overhead(requests, pushes), codec=coding)
         update = _Time({"shard CPU": exchange.share * updates})

@@ -188,7 +188,9 @@ def traffic(exchange: Exchange, seconds: float, round_trip: float) -> dict[str, 
     requests, batches, metadata = pushing * primaries, exchange.links, 25
     if exchange.by_slice:
         stripes = min(slices, MAX_STRIPES) if primaries > 1 else 1
-        requests = pushing * slices + pulling * stripes * exchange.compressed
+        requests = pushing * slices
+        if exchange.compressed:
+            requests += pulling * stripes
         # The slices that close while all lanes are busy share one more message.
         batches, metadata = min((STEP_LANES + 1) * exchange.links, backups * slices), 80
     away = 1 - exchange.cluster.colocated / workers  # one worker shares the scheduler's peer

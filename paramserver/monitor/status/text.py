@@ -118,11 +118,11 @@ def _table_lines(tables: Mapping[str, TableDocument]) -> list[str]:
     """Return a line for each durable table, the oldest checkpoint first, and for each sparse table."""
     ages = [(age, name) for name, t in tables.items() if (age := t["checkpoint_age"]) is not None]
     lines = [f"table {name}: {_checkpoint(age)}" for age, name in sorted(ages, reverse=True)]
-    sparse = [
-        f"table {name}{'' if _is_only_rows(table) else f', rows {inner}'}: {_sparse_size(rows)}"
-        for name, table in tables.items()
-        for inner, rows in table["rows"].items()
-    ]
+    sparse = []
+    for name, table in tables.items():
+        for inner, rows in table["rows"].items():
+            label = name if _is_only_rows(table) else f"{name}, rows {inner}"
+            sparse.append(f"table {label}: {_sparse_size(rows)}")
     return _limit(lines, "tables") + _limit(sparse, "sparse tables")
 
 
@@ -186,11 +186,14 @@ def _progress(state: RunDocument) -> str:
 
 def _worker_problems(state: RunDocument) -> list[str]:
     """Return one line per straggler, evicted worker and worker that left."""
-    return [
-        f"  {name} left" if name in state["left"] else f"  {label} {name}: {reason}"
-        for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"]))
-        for name, reason in sorted(workers.items())
-    ]
+    lines = []
+    for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"])):
+        for name, reason in sorted(workers.items()):
+            if name in state["left"]:
+                lines.append(f"  {name} left")
+            else:
+                lines.append(f"  {label} {name}: {reason}")
+    return lines
 
 
 def _checkpoint(age: float, *, saved: bool = True) -> str:

@@ -561,7 +561,8 @@ class Connection(FrameStream):
     def _connection_error(self, when: str = "before the reply") -> ConnectionLost | Unreachable:
         cause = str(self._close_reason or "")
         reason = f": {cause}" if cause else ""
-        return (Unreachable if self._requests_unread else ConnectionLost)(
+        error_class = Unreachable if self._requests_unread else ConnectionLost
+        return error_class(
             f"the connection to {self.remote.name or 'the peer'} at {self.address} ended "
             f"{when}{reason}"
         )

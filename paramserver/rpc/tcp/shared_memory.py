@@ -176,7 +176,9 @@ class ShmWriter:
 
 def is_referenced(array: Floats) -> bool:
     """Return True if another process may still read any part of ``array``."""
-    for start in ARENA.offsets([array.data]) if _SHARING_WRITERS else ():
+    if not _SHARING_WRITERS:
+        return False
+    for start in ARENA.offsets([array.data]):
         for writer in [*_SHARING_WRITERS]:
             for offset, _ in [*writer.references.values()]:
                 if 0 <= offset - start < array.nbytes:

@@ -300,7 +300,8 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     worker.transient_error = report.transient_error
     run.statistics.count_report(report.pushes, report.versions, report.repeated)
     run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
-    worker.pushes += report.repeated > 0  # an abandoned push also used a sequence number
+    if report.repeated > 0:  # an abandoned push also used a sequence number
+        worker.pushes += 1
     if report.initialized:
         run.start_training(now)
     # A worker that lost its microbatches still reports a median from before it slowed down.

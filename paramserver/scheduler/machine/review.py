@@ -123,7 +123,8 @@ def _review_shares(run: Run, workers: list[Worker], now: float) -> None:
             worker.overloads += 1 if is_equal else min((seconds - least) / step / FULL_OVERLOAD, 1)
     if any(worker.overloads >= MIN_REVIEWS for worker in workers):
         for worker, speed in zip(workers, speeds, strict=True):
-            worker.planned_speed, worker.overloads = None if is_equal else speed, 0
+            worker.planned_speed = None if is_equal else speed
+            worker.overloads = 0
         _replan(run, suited, now)
 
 

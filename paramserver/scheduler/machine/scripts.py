@@ -153,7 +153,10 @@ def follow_workers(run: Run, now: float) -> None:
     if group.starts:
         members = group.choose_members(workers, now)
         main = succession.choose_main(run, members, now)
-        run.revision += group.revise(members, main, workers, now) + group.admit()
+        if group.revise(members, main, workers, now):
+            run.revision += 1
+        if group.admit():
+            run.revision += 1
         run.step.microbatches = group.plan.microbatches
     elif run.stop_reason is not None:
         run.finish("stopped", now)

@@ -344,9 +344,10 @@ class SchedulerService:
             primaries = {chain.members[0].name for chain in chains}
             shards = {peer: shard for peer, shard in links if shard in primaries}
             found = [CutOff(*peer, shard) for peer, shard in shards.items()]
-            for event in found if len(found) < len(workers) and not self.run.finished else ():
-                if event in earlier:
-                    self.handle(event)
+            if len(found) < len(workers) and not self.run.finished:
+                for event in found:
+                    if event in earlier:
+                        self.handle(event)
 
     async def _probe_disconnected(self, group: asyncio.TaskGroup) -> None:
         """Evict each disconnected worker without a grace period if its process has exited.

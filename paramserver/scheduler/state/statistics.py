@@ -181,7 +181,9 @@ class Statistics(Totals):
                 return self.examples
             if self.planned_steps and self.steps:
                 return self.examples * max(self.planned_steps, self.steps) // self.steps
-            return self.examples_per_epoch * (self.planned_epochs or 0) * bool(self.epochs_done)
+            if self.planned_epochs and self.epochs_done:
+                return self.examples_per_epoch * self.planned_epochs
+            return 0
         return self.spec.examples * self.spec.epochs
 
     @property

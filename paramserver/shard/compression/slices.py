@@ -187,7 +187,8 @@ class ErrorFeedback:
         before = None if is_safe else self._residual.copy()
         try:
             for index, part in parts.items():
-                residual, out = self._residual[part] if feedback else None, payloads[spans[index]]
+                residual = self._residual[part] if feedback else None
+                out = payloads[spans[index]]
                 codec.encode(index, values[part], self._runner, residual=residual, out=out)
         except NonFinite:
             self._residual[:] = 0 if before is None else before

@@ -145,7 +145,8 @@ class SequencedPush(Work):
             table.dedup.begin(
                 self.worker, sequence, acknowledged_below, self._new_mask, message.ticket
             )
-        table.duplicates += not self.new and not self.in_flight_mask
+        if not self.new and not self.in_flight_mask:
+            table.duplicates += 1
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.worker}, new to {len(self.new)} slices>"

@@ -103,8 +103,10 @@ def accept_sums(
         if message.norm is not None and message.step == slice_.closed_steps:
             slice_.sums.global_norm = message.norm
         start += slice_.size
-    table.applied += bool(new)
-    table.duplicates += bool(spans) and not new
+    if new:
+        table.applied += 1
+    elif spans:
+        table.duplicates += 1
     return new
 
 
@@ -271,8 +273,9 @@ class StepWork(Work):
         still_open += measuring
         optimizer = table.spec.optimizer
         first_pass = measuring if optimizer.clip_norm is not None else closing
-        for slice_ in still_open if self._bodies.over_limit else ():
-            slice_.sums.leave_requests()
+        if self._bodies.over_limit:
+            for slice_ in still_open:
+                slice_.sums.leave_requests()
         if any(kind.owns_total for kind in kinds) or optimizer.clip_value is not None:
             for slice_ in first_pass:
                 slice_.sums.leave_requests()  # the total is kept, widened or modified
@@ -284,10 +287,12 @@ class StepWork(Work):
         self._payloads = [kind(table, closing) for kind in kinds] if closing else []
         # All allocations succeeded, so nothing below can fail.
         ops: list[Op] = [op for sums in adding for op in sums.plan(buffers, self._inputs)]
-        for slice_ in first_pass if optimizer.clips else ():
-            total, ranges = slice_.sums.borrow_total(self._inputs), table.trainable_ranges(slice_)
-            squares = self._measuring.get(slice_, [])
-            ops += clipping_ops(table, total, ranges, slice_.sums.divisor, squares)
+        if optimizer.clips:
+            for slice_ in first_pass:
+                total = slice_.sums.borrow_total(self._inputs)
+                ranges = table.trainable_ranges(slice_)
+                squares = self._measuring.get(slice_, [])
+                ops += clipping_ops(table, total, ranges, slice_.sums.divisor, squares)
         totals = [slice_.sums.take_total() for slice_ in closing]
         self._inputs += totals
         for payload in self._payloads:

@@ -121,7 +121,12 @@ class ReducedChunk:
             return right if left.values is None else left
         if spare is None:
             return ChunkSum(np.concatenate((left.values, right.values)))
-        out = left.values if left.body is None else right.values if right.body is None else spare
+        if left.body is None:
+            out = left.values
+        elif right.body is None:
+            out = right.values
+        else:
+            out = spare
         self.additions.append(Addition(out, (left, right)))
         return ChunkSum(out)
 

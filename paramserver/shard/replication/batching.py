@@ -82,7 +82,10 @@ class OutgoingBatch(NamedTuple):
         """
         replica = self.local.replica
         self.body.clear()
-        (replica.on_ack if acked else replica.on_failure)(self.batch)
+        if acked:
+            replica.on_ack(self.batch)
+        else:
+            replica.on_failure(self.batch)
         if self.rows is not None and self.rows.pinned is not None:
             self.rows.pinned.release()
         if self.message.update is not None and not acked:

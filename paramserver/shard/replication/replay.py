@@ -177,7 +177,8 @@ class Replay:
     def _apply_round(self, round_: RoundUpdate, codec: CodecRunner) -> None:
         spec, size = self.table.spec, self.old[0].size
         trainable = min(max(spec.size - spec.state - self.table.bounds[self.index], 0), size)
-        total, earlier = allocate_resident(size) if round_.encoded else self.source.payload[0], 0
+        total = allocate_resident(size) if round_.encoded else self.source.payload[0]
+        earlier = 0
         for push, examples in zip(self.source.payload, round_.encoded, strict=False):
             add_push(total, self._decode(push, codec), examples, earlier, trainable)
             earlier += examples

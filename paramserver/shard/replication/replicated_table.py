@@ -434,7 +434,8 @@ class ReplicatedTable:
                 applied = LastUpdate(source.update, [*map(self._copies.copy, source.payload)])
             batch, arrays = batch._replace(arrays=len(replayed.new)), replayed.new
         is_owned = shared or batch.update is not None
-        replica, owned = local.replica, arrays if is_owned else [*map(self._copies.copy, arrays)]
+        replica = local.replica
+        owned = arrays if is_owned else [*map(self._copies.copy, arrays)]
         new = replica.receive(
             Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
         )

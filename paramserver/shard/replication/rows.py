@@ -188,5 +188,8 @@ class IncomingRows:
         else:
             own.skip_to(n - len(self._logs))
             for after in self._logs:
-                (own.defer if self._is_large else own.redo)(after)
+                if self._is_large:
+                    own.defer(after)
+                else:
+                    own.redo(after)
         return own

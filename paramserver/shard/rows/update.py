@@ -210,7 +210,8 @@ class RowUpdate:
             for index, spec in enumerate(tables):
                 blocks = [(entry.partition, _total(entry.rows[index])) for entry in entries]
                 self._plan(spec, index, counters, blocks, n, scale)
-                counters += spec.admit_after > 1
+                if spec.admit_after > 1:
+                    counters += 1
 
     def _plan(
         self,

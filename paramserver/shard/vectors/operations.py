@@ -79,7 +79,8 @@ class ComputeWork(Work):
         ops: list[Op] = []
         self._created, self.dots, self.output = [], [], []
         start = 0
-        for slice_ in self._slices if self._message.request else ():
+        slices = self._slices if self._message.request else ()  # request 0 only asks for the owner
+        for slice_ in slices:
             created: dict[int, Floats] = {}
             slice_.vectors.open(self._message.owner)
             if slice_.vectors.is_new(self._message.request):

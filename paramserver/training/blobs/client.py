@@ -173,7 +173,8 @@ class BlobClient:
 
         If the driver has proved unreachable, the request goes to the scheduler's peer, which relays it.
         """
-        spec, address = self.spec, self.driver() if self._direct else None
+        spec = self.spec
+        address = self.driver() if self._direct else None
         if address is not None:
             try:
                 await self.pool.connection(

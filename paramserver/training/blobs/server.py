@@ -162,7 +162,8 @@ class BlobServer:
             reading = loop.run_in_executor(None, self._read_file, chunk)
             deadline = loop.time() + MAX_READ_SECONDS
             while not (await asyncio.wait({reading}, timeout=self._wait))[0]:
-                self._progress += loop.time() < deadline
+                if loop.time() < deadline:
+                    self._progress += 1
             return reading.result()
 
     def _read_file(self, chunk: Chunk) -> _Read:

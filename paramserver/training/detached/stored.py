@@ -251,9 +251,9 @@ class StoredRun:
     def latest_tenure(self) -> tuple[int, Claim]:
         """Return the number of the run's latest tenure, or 0 if it has none, and who has claimed it."""
         tenure = self._last_tenure()
-        if (
-            content := self._storage.read(key := self._key("tenures", tenure), MAX_STATE_BYTES)
-        ) is not None:
+        key = self._key("tenures", tenure)
+        content = self._storage.read(key, MAX_STATE_BYTES)
+        if content is not None:
             try:
                 return tenure, parse(Claim, content, key)
             except InvalidDocument as error:

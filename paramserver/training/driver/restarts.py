@@ -41,7 +41,7 @@ async def drive(
     while True:
         on_driver(driver)
         log = driver.plan.log
-        newest = log and log.newest
+        newest = log.newest if log else None
         try:
             return await driver.run(result)
         except Rewound:

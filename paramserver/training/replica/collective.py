@@ -315,12 +315,10 @@ class Collective:
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]
         plans = [self._plan, *(one.plan for one in check_ins if one.plan is not None)]
         self.offered = max(plans, key=lambda plan: plan.generation)
-        arrays = [
-            self._buffer[array.start : array.stop]
-            if chunks and all(len(self._totals[chunk]) for chunk in chunks)
-            else None
-            for array, chunks in zip(layout.arrays, layout.chunks_of, strict=True)
-        ]
+        arrays = []
+        for array, chunks in zip(layout.arrays, layout.chunks_of, strict=True):
+            has_total = chunks and all(len(self._totals[chunk]) for chunk in chunks)
+            arrays.append(self._buffer[array.start : array.stop] if has_total else None)
         notes = {self._plan.members[one.rank].name: one.note for one in check_ins}
         self._result, self._sent = Total(arrays, items[:parts], notes), []
         self._session.learn(self.offered)

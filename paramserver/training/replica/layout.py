@@ -93,7 +93,9 @@ def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) 
         return [*own[rank]]
     orphans = sorted(part for other, theirs in own.items() if other not in live for part in theirs)
     left = [shares[other] for other in live]
-    taken = _deal(orphans, left if any(left) else [1] * len(live))[live.index(rank)]
+    if not any(left):  # only workers without microbatches have survived
+        left = [1] * len(live)
+    taken = _deal(orphans, left)[live.index(rank)]
     return sorted([*own[rank], *taken])
 
 

@@ -362,7 +362,8 @@ class Session:
         since, self._reporter.pending.transient_error = min(
             self.failing.values(), default=(now, None)
         )
-        driver = self.spec.driver and self.peer.coordinator.members.current.get(self.spec.driver[0])
+        members = self.peer.coordinator.members.current
+        driver = members.get(self.spec.driver[0]) if self.spec.driver else None
         host = self._reporter.host
         return ReplicaProgress(
             generation=self.generation,

@@ -213,7 +213,8 @@ class DilocoTrainer(Trainer):
                 continue
             # Every push is followed by at least one step. `_flush` then has something to push for each
             # fragment, which matters because the other workers wait for each fragment's round.
-            due = max(session.sync + (session.steps >= interval), session.state.due)
+            own_due = session.sync + 1 if session.steps >= interval else session.sync
+            due = max(own_due, session.state.due)
             # A worker that is behind pushes every fragment that the others are waiting for.
             for sync in range(max(session.sync, due - len(session.fragments)) + 1, due + 1):
                 session.sync, session.steps = sync, 0

@@ -82,10 +82,11 @@ class Overlap:
 
     def wait_for_weights(self, start: int, stop: int) -> None:
         """Block until the weights have arrived, which the push that receives them bounds in time."""
-        for index in self._slices(start, stop) if self._arrivals else ():
-            if not self._arrivals[index].done():
-                self._blocked_since = self._blocked_since or self._now()
-                self._block(self._arrivals[index])
+        if self._arrivals:
+            for index in self._slices(start, stop):
+                if not self._arrivals[index].done():
+                    self._blocked_since = self._blocked_since or self._now()
+                    self._block(self._arrivals[index])
         if (since := self._blocked_since) is not None:
             self._blocked_since, self._waited = None, self._waited + self._now() - since
 

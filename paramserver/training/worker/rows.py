@@ -168,7 +168,7 @@ class RowFetcher:
                     f"the gradient of {name!r} must be float32{[len(ids), self._dims[name]]}, "
                     f"not {values.dtype}{[*values.shape]}"
                 )
-            wanted = self._current and self._current.wanted.get(name)
+            wanted = self._current.wanted.get(name) if self._current else None
             if wanted and wanted[0] is ids and len(wanted[1]) == len(ids):  # `plan` has sorted them
                 blocks[name] = RowBlock(wanted[1], np.empty(values.shape, np.float32))
                 put_rows(blocks[name].values, wanted[2], values)

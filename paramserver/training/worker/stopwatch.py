@@ -52,6 +52,11 @@ class Stopwatch:
         """Attribute the time since the last call to the current activity, unless stopped."""
         if self._since is not None:
             now, active = self._clock(), self._active
-            use = "compute" if active["compute"] else "network" if active["network"] else "waiting"
+            if active["compute"]:
+                use = "compute"
+            elif active["network"]:
+                use = "network"
+            else:
+                use = "waiting"
             self._record(**{use: now - self._since})
             self._since = now

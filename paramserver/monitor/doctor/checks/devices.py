@@ -147,7 +147,9 @@ async def _check_device(
         Error messages if the device failed to run. Incorrect results are not returned but reported as
         a problem here, even if other devices work.
     """
-    record, mode, during = DeviceRecord(), "basic" if records is None else "all", ""
+    record = DeviceRecord()
+    mode = "basic" if records is None else "all"
+    during = ""
     try:
         async with start_probe(PROBE_MODULE, select, mode, timeout=DEVICE_TIMEOUT) as probe:
             while not {"end", "error"} & (message := await probe.receive()).keys():
@@ -201,5 +203,12 @@ def measurement_rows(measurements: Sequence[Measurement]) -> list[list[str]]:
 
 def format_number(value: float) -> str:
     """Format a number with about three significant digits: 0.123, 1.23, 12.3, 123."""
-    places = 0 if value >= 100 else 1 if value >= 10 else 2 if value >= 1 else 3
+    if value >= 100:
+        places = 0
+    elif value >= 10:
+        places = 1
+    elif value >= 1:
+        places = 2
+    else:
+        places = 3
     return f"{value:.{places}f}"

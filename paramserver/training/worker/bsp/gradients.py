@@ -211,7 +211,8 @@ class StepGradients:
             if self._spec.table.rows:
                 at = None if discarded else step
                 call = await self._thread.pull_rows(Examples("train", window.epoch, span, at, info))
-            pulled, weights = self._now() - started if call else 0.0, self._prefetcher.weights()
+            pulled = self._now() - started if call else 0.0
+            weights = self._prefetcher.weights()
             result, rows = await self._thread.train(
                 weights, window.epoch, span, batches, step, out, window.learning_rate, info, call
             )
@@ -301,7 +302,8 @@ class StepGradients:
     def _acquire(self) -> Floats:
         if self._free_buffers:
             return self._free_buffers.pop()
-        return (ARENA.allocate if self._table.shares_sums else aligned)(self._spec.table.size)
+        size = self._spec.table.size
+        return ARENA.allocate(size) if self._table.shares_sums else aligned(size)
 
     async def _recycle_sums(self) -> None:
         """Free the buffers of the previous step's sums for reuse.

@@ -117,7 +117,7 @@ class BspTrainer(Trainer):
                 break
         self.error = None
         speed = self._meter.pop_speed()
-        self.reporter.pending.speed = speed and speed._replace(warm=True)
+        self.reporter.pending.speed = speed._replace(warm=True) if speed else None
 
     # Reports
 
@@ -155,7 +155,8 @@ class BspTrainer(Trainer):
             if self.prefetcher.iteration != step:
                 self._gradients.drop_ahead()
                 return await self._pull(step)
-            started, overlapped = self._now(), Overlapped() if self.table.crosses_hosts else None
+            started = self._now()
+            overlapped = Overlapped() if self.table.crosses_hosts else None
             sums = await self._gradients.compute(share, overlapped)
             if self._machine.ranges(step) == share.ranges:
                 await self._push(share.window, step, sums, overlapped)
@@ -243,7 +244,8 @@ class BspTrainer(Trainer):
         waiting = max(now - started - compute - network, 0.0)
         pending.record_time(compute=compute, network=network, waiting=waiting)
         # The time behind the computation counts too, or a calibrating worker's link would seem slower.
-        transfer = max(now - started - outcome.held, 0.0) / (len(sums) + (into is not None))
+        arrays = len(sums) if into is None else len(sums) + 1
+        transfer = max(now - started - outcome.held, 0.0) / arrays
         self._meter.record_transfer(transfer, now, remote=overlapped is not None)
         if into is not None and into.is_at_step(step + 1):
             self.prefetcher.swap(step + 1)

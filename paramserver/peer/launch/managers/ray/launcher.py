@@ -107,11 +107,13 @@ class RayLauncher:
         pending = {n: peer for n, peer in self._peers.items() if peer.status.state == "pending"}
         # No worker can train without the shards, so none may get ahead of them in Ray's queue.
         shards = {name for name in pending if name.startswith("shard-")}
-        for name in pending.keys() - shards if shards else ():
-            if pending[name].status != STARTING:  # it has had to wait, so it may still be queued
-                held = pending.pop(name)
-                self._release(held)
-                held.node = None
+        if shards:
+            for name in pending.keys() - shards:
+                # A peer that has had to wait may still be queued.
+                if pending[name].status != STARTING:
+                    held = pending.pop(name)
+                    self._release(held)
+                    held.node = None
         waiting = {name: peer for name, peer in pending.items() if peer.node is None}
         if not waiting:
             return
@@ -155,8 +157,9 @@ class RayLauncher:
 
         draining = cluster.draining_nodes()
         calls = {peer.call: peer for peer in self._peers.values() if peer.call is not None}
-        for call in ray.wait(list(calls), num_returns=len(calls), timeout=0)[0] if calls else ():
-            self._receive(calls[call])
+        if calls:
+            for call in ray.wait(list(calls), num_returns=len(calls), timeout=0)[0]:
+                self._receive(calls[call])
         for peer in self._peers.values():
             if peer.status.state == "running" and peer.node in draining and not peer.draining:
                 peer.draining = True  # only once: a second signal would end the drain

@@ -89,7 +89,8 @@ def largest_cluster(config: Mapping[str, Any]) -> list[Resources] | None:
             count = min(kind["max_workers"], config["max_workers"], MAX_NODES)
             if "CPU" not in kind["resources"]:  # detected when such a node starts
                 return None
-            count += name == config["head_node_type"]
+            if name == config["head_node_type"]:
+                count += 1
             nodes += [{"memory": 2.0**60, **kind["resources"]}] * count
     except (KeyError, TypeError, AttributeError):
         return None

@@ -58,7 +58,8 @@ def parse_queue(output: str) -> dict[str, PeerStatus]:
     for job_id, state, wait_status, host, reason in re.findall(
         r"(?m)^(\d+)\|(\w+)\|(\d*)\|(.*?)\|(.*)$", output
     ):
-        host, reason = (None if host in ("", "n/a") else host), reason.strip()
+        host = None if host in ("", "n/a") else host
+        reason = reason.strip()
         if state in _QUEUED:
             reason = reason if state == "PENDING" else state.lower()
             status = PeerStatus("pending", "" if reason == "None" else reason)

@@ -151,7 +151,8 @@ class SparkLauncher:
         from pyspark.serializers import NoOpSerializer
 
         context, size = self._context, self._sizes[name]
-        jvm, where = context._jvm, [f"executor_{executor.host}_{executor.id}"] if executor else []
+        jvm = context._jvm
+        where = [f"executor_{executor.host}_{executor.id}"] if executor else []
         partition = jvm.scala.Tuple2(bytearray(request), jvm.PythonUtils.toSeq(where))
         tag = context._jsc.emptyRDD().classTag()
         source = context._jsc.sc().makeRDD(jvm.PythonUtils.toSeq([partition]), tag).toJavaRDD()

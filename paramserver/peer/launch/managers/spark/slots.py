@@ -114,7 +114,9 @@ def max_slots(settings: Settings, executors: Sequence[Executor], size: TaskSize)
     elif not cores:
         return math.inf
     each = executor_slots(settings, cores, size)
-    return (count if count == math.inf else int(count)) * each if each else 0
+    if not each:
+        return 0
+    return math.inf if count == math.inf else int(count) * each
 
 
 def choose_executor(
