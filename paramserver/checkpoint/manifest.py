@@ -20,7 +20,10 @@ from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress
 
 FORMAT = StoredFormat("paramserver-checkpoint", version=9, oldest=9)
-"""Covers the manifest and every file that it lists, because the manifest is always read first."""
+"""The format of a checkpoint.
+
+Its version covers the manifest and every file that it lists, because the manifest is always read first.
+"""
 MAX_MANIFEST_BYTES = 32 << 20
 
 

@@ -28,7 +28,10 @@ Batch = tuple[Ids, Floats]
 BATCH_BYTES = 8 << 20
 """The most bytes of ids and float32 weights in a batch that is read."""
 READ_BUFFER_BYTES = 1 << 20
-"""Without a buffer of a given size, pyarrow reads a whole row group, which may be the whole file."""
+"""The size of pyarrow's read buffer.
+
+Without one, pyarrow reads a whole row group, which may be the whole file.
+"""
 MAX_LISTED_COLUMNS = 10
 _MISLEADING_DIRECTORIES = {
     "_temporary": "the job that writes it has not finished",

@@ -55,7 +55,7 @@ class Grant(NamedTuple):
 
 
 class Endorsement(NamedTuple):
-    """The part of a credential that stems from one secret.
+    """The key and certificate with which a client credential authenticates under one cluster secret.
 
     Attributes:
         key: The result of `Grant.derive_key`, in hexadecimal.
@@ -88,7 +88,10 @@ class ClientCredential(BaseModel):
     private_key: str = Field(repr=False)
 
     def alternatives(self) -> Iterator[ClientCredential]:
-        """Yield this credential with each of its endorsements in the first place."""
+        """Yield the variants of this credential to try in turn, one for each secret that endorsed it.
+
+        During a rotation of the secret, a peer may accept only one of them.
+        """
         for first in range(len(self.endorsements)):
             reordered = self.endorsements[first:] + self.endorsements[:first]
             yield self.model_copy(update={"endorsements": reordered})

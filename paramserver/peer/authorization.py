@@ -16,7 +16,7 @@ from paramserver.shard import messages as shard
 
 
 class Permission(NamedTuple):
-    """The conditions under which a message is open to others than administrators.
+    """The conditions under which a client that is not an administrator may send a type of message.
 
     Attributes:
         access_role: The least access role that may send it. A writer may do all that a reader may.

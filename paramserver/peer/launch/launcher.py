@@ -80,7 +80,7 @@ class Packages:
 
 @dataclass(frozen=True, slots=True)
 class HostPlan:
-    """Where and how a job's peers run, if no cluster manager decides that.
+    """The placement of a run's peers on SSH hosts, and the settings for starting them there.
 
     Attributes:
         placement: Each peer's host, by the peer's name.

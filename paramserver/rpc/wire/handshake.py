@@ -212,7 +212,10 @@ class ClientHandshake(_Handshake):
 
     _purpose, _remote_purpose = "client", "server"
     protocols = (PROTOCOL, PROTOCOL)
-    """The range that it offers. An older server would ignore the new fields of a request in silence."""
+    """The range of protocol versions that this client offers to the server.
+
+    It includes no older version, because an older server would silently ignore new fields of a request.
+    """
 
     @property
     def hello(self) -> Hello:

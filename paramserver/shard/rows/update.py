@@ -95,7 +95,9 @@ def read_rows(
 def read_page(
     partition: RowPartition, table: int, n: int, start: int, limit: int
 ) -> tuple[RowBlock, int | None]:
-    """Examine a sparse table's first ``limit`` keys from ``start`` on, at update count ``n``.
+    """Read one page of a scan of a sparse table, at update count ``n``.
+
+    The page covers the lowest ``limit`` stored keys from ``start`` on.
 
     Returns:
         The keys that have a row with their weights, and the next key to examine if there is one.
@@ -305,10 +307,10 @@ class RowUpdate:
 
 
 class RowAssignment(RowUpdate):
-    """An update whose blocks hold new weights instead of gradients. Weights of NaN delete their row.
+    """An update that sets or deletes rows, instead of applying gradients to them.
 
-    Nothing remains of a key's past: a row that is set has the optimizer state and the age of a new row,
-    and the key's admission counter is deleted.
+    Its blocks hold the new weights, and weights of NaN delete their row. A row that is set gets the
+    optimizer state and the age of a new row, and its admission counter is deleted.
     """
 
     def _plan(

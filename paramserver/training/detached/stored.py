@@ -61,7 +61,11 @@ log = logging.getLogger(__name__)
 M = TypeVar("M", bound=BaseModel)
 
 FORMAT = StoredFormat("paramserver-detached", version=5, oldest=5)
-"""Covers all files of a run except its checkpoints, because the state is always read first."""
+"""The format of a detached run in the storage.
+
+Its version covers all of the run's files except its checkpoints, because the run's state is always read
+first.
+"""
 ROOT = "detached"
 FOLDERS = ("open", "stop", "inputs", "outputs", "checkpoints", "states", "tenures")
 """The folders of a run, in the order of deletion.

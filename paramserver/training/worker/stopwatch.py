@@ -11,7 +11,7 @@ Activity = Literal["compute", "network"]
 
 
 class Stopwatch:
-    """Attributes each moment to one activity, although activities overlap.
+    """Divides a worker's time into computing, network and waiting, even when these overlap.
 
     A transfer costs no time while the device computes, so compute takes precedence over network.
     Time without an activity is waiting.

@@ -97,8 +97,9 @@ class WorkerTable(TableClient):
     async def wait_for_replication(self, step: int) -> None:
         """Wait, at most `MAX_ORDERING_DELAY`, until this host's primaries have replicated ``step``.
 
-        The wait only orders the traffic on this host's link, so an error merely ends it. It polls the
-        last of those slices, which is replicated last, with a push that has no sums.
+        Call this before staging the next step's sums, so that they do not compete with the replication
+        for this host's link. Only speed depends on the wait, so an error merely ends it. The method
+        polls the slice that is replicated last, with an empty push.
         """
         entry = self.router.entry
         near = (i for i in reversed(range(entry.slices)) if self._primary(i).host == self._host)
