@@ -6,6 +6,7 @@ import asyncio
 import importlib
 import os
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -15,7 +16,9 @@ from paramserver.base.loop import run_loop
 from paramserver.cli.console import run_app
 from paramserver.cli.signals import Signals
 from paramserver.errors import UserError
+from scripts.benchmarks.documents import update_documents
 from scripts.benchmarks.harness.machine import MAX_CPU_LOAD, cpu_load, cpu_name
+from scripts.benchmarks.harness.records import RESULTS, ROOT, Recorder, measured_commit
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.suite import Settings, Suite
 
@@ -73,8 +76,19 @@ def bench(
             metavar="FILE", help="slowlink: reuse the runs in this file, and add new ones."
         ),
     ] = None,
+    record: Annotated[
+        bool, typer.Option("--record", help=f"Also write the rows to {RESULTS}.")
+    ] = False,
+    update_docs: Annotated[
+        bool, typer.Option("--update-docs", help="Generate the tables of the recorded results.")
+    ] = False,
 ) -> None:
-    """Run the named suites in order."""
+    """Run the named suites in order, or update the documentation's tables."""
+    if update_docs:
+        if suites:
+            raise UserError("--update-docs runs no suite: first run the suites with --record")
+        update_documents(ROOT)
+        return
     if not suites:
         print(USAGE)
         raise typer.Exit(UserError.exit_code)
@@ -85,10 +99,19 @@ def bench(
     cores = tuple(sorted(os.sched_getaffinity(0)))
     settings = Settings(device, cores, quick, rounds, torch_compile=not no_compile, reuse=reuse)
     reporter = Reporter(sys.stdout, as_json=json, patterns=case or ())
-    run_loop(run_suites([SUITES[name] for name in selected], settings, reporter)).reraise()
+    recorder = None
+    if record:
+        if quick or device != "cpu":
+            raise UserError("--record is for full runs on the CPU: omit --quick and --device")
+        recorder = Recorder(ROOT, cpu_name(), len(cores), measured_commit(ROOT))
+    run_loop(
+        run_suites([SUITES[name] for name in selected], settings, reporter, recorder)
+    ).reraise()
 
 
-async def run_suites(suites: list[Suite], settings: Settings, reporter: Reporter) -> Signals:
+async def run_suites(
+    suites: list[Suite], settings: Settings, reporter: Reporter, recorder: Recorder | None
+) -> Signals:
     """Run suites sequentially. SIGINT or SIGTERM stops them and their child processes gracefully."""
     task = asyncio.current_task()
     assert task is not None
@@ -100,23 +123,35 @@ async def run_suites(suites: list[Suite], settings: Settings, reporter: Reporter
     signals.install()
     try:
         for suite in suites:
-            load = await cpu_load(settings.cores)
-            with reporter.open(suite.name, suite.summary):
-                cores = ", ".join(map(str, settings.cores))
-                reporter.note(f"processor: {cpu_name()}, cores {cores}")
-                for line in suite.notes:
-                    reporter.note(line)
-                if not settings.torch_compile:
-                    reporter.note("torch.compile is skipped (--no-compile); it may be faster")
-                if load > MAX_CPU_LOAD:
-                    reporter.note(
-                        f"NOT IDLE: other processes use {load:.0%} CPU; results are unreliable"
-                    )
-                await suite.run(settings, reporter)
+            await run_suite(suite, settings, reporter, recorder)
     except asyncio.CancelledError:
         if signals.received is None:
             raise
     return signals
+
+
+async def run_suite(
+    suite: Suite, settings: Settings, reporter: Reporter, recorder: Recorder | None
+) -> None:
+    """Run one suite, and report the circumstances that make its results less reliable."""
+    load = await cpu_load(settings.cores)
+    notes, caveats = list(suite.notes), []
+    if not settings.torch_compile:
+        notes.append("torch.compile is skipped (--no-compile); it may be faster")
+        caveats.append("no torch.compile")
+    if load > MAX_CPU_LOAD:
+        notes.append(f"NOT IDLE: other processes use {load:.0%} CPU; results are unreliable")
+        caveats.append("busy machine")
+    if settings.reuse is not None:
+        caveats.append("may reuse earlier runs")
+    if recorder is not None:
+        recorder = replace(recorder, caveats=tuple(caveats))
+    with reporter.open(suite.name, suite.summary, recorder):
+        cores = ", ".join(map(str, settings.cores))
+        reporter.note(f"processor: {cpu_name()}, cores {cores}")
+        for line in notes:
+            reporter.note(line)
+        await suite.run(settings, reporter)
 
 
 def main() -> None:

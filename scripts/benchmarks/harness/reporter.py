@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from paramserver.base.wording import echo
+from scripts.benchmarks.harness.records import Recorder
 from scripts.benchmarks.harness.results import Case, Measurements, Row, build_row, geomean
 
 WIDTH = 100
@@ -36,18 +37,20 @@ class Reporter:
         self._as_json = as_json
         self._rows: list[Row] = []
         self._suite = ""
+        self._recorder: Recorder | None = None
         terminal = stream.isatty()
         self._console = Console(
             file=stream, width=None if terminal else WIDTH, highlight=False, markup=False
         )
 
     @contextlib.contextmanager
-    def open(self, name: str, summary: str) -> Iterator[None]:
+    def open(self, name: str, summary: str, recorder: Recorder | None = None) -> Iterator[None]:
         """Collect a suite's rows inside this context, and print their geometric mean on exit.
 
         After an error or a signal, the rows collected so far are printed without the mean.
+        ``recorder`` gets each row, and the mean unless only some cases were selected.
         """
-        self._rows, self._suite = [], name
+        self._rows, self._suite, self._recorder = [], name, recorder
         self._print(f"{name}: {summary}", style="bold")
         finished = False
         try:
@@ -62,6 +65,8 @@ class Reporter:
                 self._print_json(mean)
             elif self._rows and not self._as_json:
                 self._print_table(mean)
+            if recorder is not None and mean is not None and not self._patterns:
+                recorder.add(mean)
 
     def selects(self, case: Case) -> bool:
         """Return True if a case is to be measured and reported."""
@@ -86,6 +91,8 @@ class Reporter:
         if self._as_json:
             self._clear()
             self._print_json(row)
+        if self._recorder is not None:
+            self._recorder.add(row)
 
     def add_costs(
         self,
