@@ -65,6 +65,7 @@ nav:
       - how-to/packaging.md
   - The library:
       - how-to/library.md
+      - how-to/publish-weights.md
       - how-to/sparse-tables.md
       - how-to/access.md
       - how-to/rows.md

@@ -302,7 +302,8 @@ class RolledBack(UnknownTable):
 class Fenced(Rejected):
     """A write was rejected because the writer has been replaced.
 
-    The writer is a deposed leader, or a shard whose table has since been restored elsewhere.
+    The writer is a client whose versioned table another client has taken over, a deposed leader, or a
+    shard whose table has since been restored elsewhere.
     """
 
 

@@ -13,12 +13,13 @@ import numpy as np
 
 from paramserver.base import MAX_MAP_LAG, PeerId, new_identity, to_scalar
 from paramserver.client.checkpoints import wait_until_loaded
+from paramserver.client.publishing import VersionWriter
 from paramserver.client.results import PulledTable
 from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.table import TableClient
-from paramserver.client.values import concatenate, split_value, unflatten
+from paramserver.client.values import concatenate, flatten, split_value, unflatten
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
@@ -129,6 +130,7 @@ class Client:
         *,
         optimizer: Optimizer | None = None,
         microbatches: int | None = None,
+        versioned: bool = False,
         min_slice_bytes: int | None = None,
         exist_ok: bool = False,
     ) -> TableClient:
@@ -146,12 +148,14 @@ class Client:
             microbatches: If None, each push is applied as it arrives (ASP). Otherwise the table is
                 synchronous (BSP): each update uses the mean gradient of this many
                 `TableClient.push_microbatch` calls.
+            versioned: If True, the table takes no gradients. A writer sets its weights with
+                `TableClient.publish`, and ``initial`` is version 0.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more. Smaller slices
                 spread a small table over more shards.
             exist_ok: Open the table if it exists with the same shapes and settings, so
                 that several processes can share it. Existing weights are never overwritten. If its
                 creator has not set all weights within half the timeout, ``initial`` supplies the
-                missing slices.
+                missing slices, or all of a versioned table.
 
         Returns:
             A handle to the table.
@@ -183,6 +187,10 @@ class Client:
             fields["optimizer"] = optimizer
         if microbatches is not None:
             fields |= {"consistency": "bsp", "microbatches": microbatches}
+        if versioned:
+            if optimizer is not None or microbatches is not None:
+                raise UserError(f"versioned table {name!r} takes no optimizer and no microbatches")
+            fields |= {"consistency": "bsp", "combine": "publish"}
         spec = parse_table_spec(name, fields)
         value = unflatten(spec, concatenate(name, arrays, spec))
         return await self._create_or_roll_back(name, spec, value, exist_ok=exist_ok)
@@ -287,7 +295,10 @@ class Client:
                 buffer = PulledTable(entry.spec)
                 if await table.pull_into(buffer, step=None, timeout=(deadline - now()) / 2):
                     return table
-        await table.initialize(initial, timeout=deadline - now())
+        if entry.spec.is_versioned:
+            await VersionWriter(table.router).initialize(flatten(table.name, initial, entry.spec))
+        else:
+            await table.initialize(initial, timeout=deadline - now())
         return table
 
     async def _roll_back(self, name: str, creation: int, deadline: float) -> None:

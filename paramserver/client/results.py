@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -43,26 +44,38 @@ class PulledTable:
         return set(self.steps.tolist()) == {step}
 
 
+class PublishedVersion(NamedTuple):
+    """One version of a versioned table.
+
+    Attributes:
+        number: 0 for the table's initial weights, and one more for each version published since.
+        weights: New float32 arrays, with the structure and shapes that the table was created with.
+    """
+
+    number: int
+    weights: Any
+
+
 @dataclass(slots=True)
 class PushResult:
     """The outcome of one push, summed over all primaries.
 
     Attributes:
-        committed: True if the push was applied and replicated; in BSP, if its step has completed.
+        applied: True if the push was applied and replicated. False if it had no effect, because its
+            BSP step was already complete, or already had this microbatch.
         slices: The number of slices that received the push for the first time.
         staleness: The number of updates that those slices applied between the pull of the weights and
             this push, summed over the slices.
         duplicates: The number of slices that already had the push, from an earlier retry.
     """
 
-    committed: bool = True
+    applied: bool = True
     slices: int = 0
     staleness: int = 0
     duplicates: int = 0
 
     def add(self, reply: PushReply) -> None:
         """Merge one primary's reply into the combined result of the push."""
-        self.committed = self.committed and reply.committed
         self.slices += reply.slices
         self.staleness += reply.staleness
         self.duplicates += reply.duplicates

@@ -21,7 +21,7 @@ from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
 from paramserver.cluster import Member, TableEntry
 from paramserver.config import Rows, global_norm
-from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
+from paramserver.errors import ConnectionLost, DeadlineExceeded, NotStaged, ParamserverError
 from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
 from paramserver.shard.replication.messages import PullBackup
@@ -186,6 +186,7 @@ class StepPush:
         self._open: set[int] = set()
         self._provisional: dict[int, int] = {}  # chain versions of replies that preceded the commit
         self._delivered: set[SliceRef] = set()  # the slices whose primaries have the sums
+        self._unanswered: set[int] = set()  # the slices that may have got the sums without a reply
         self._unhelpful: set[SliceRef] = set()  # the slices whose backup here has failed to serve
         self._squares: list[float | None] = [None] * entry.slices
         self._committed: list[int] = []
@@ -212,6 +213,11 @@ class StepPush:
                 pass
             if self._remote is not None:
                 self._remote.overlapped.on_weights(None)
+
+    @property
+    def was_ignored(self) -> bool:
+        """True if all slices already had the sums, and this push's own retries do not explain that."""
+        return self.result.duplicate and len(self._unanswered) < len(self._squares)
 
     def _is_outdated(self, entry: TableEntry) -> bool:
         """Return True if another worker may be waiting for these sums at a new primary."""
@@ -318,7 +324,11 @@ class StepPush:
             subtrees, wait=wait, return_weights=bool(into), staged=staged, handed=handed
         )
         views = None if into is None else [call.part(into.weights)]
-        reply = await call.request(message, body, into=views, timeout=timeout)
+        try:
+            reply = await call.request(message, body, into=views, timeout=timeout)
+        except (ConnectionLost, DeadlineExceeded):
+            self._unanswered.update(call.group.indices if subtrees else ())
+            raise
         if subtrees:
             self._delivered.update(refs)
             self.result.duplicates += reply.duplicates

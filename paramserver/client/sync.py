@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
-from paramserver.client.results import PushResult
+from paramserver.client.results import PublishedVersion, PushResult
 from paramserver.client.sparse import DEFAULT_BATCH_SIZE, SparseTableClient, as_ids
 from paramserver.client.table import TableClient
 from paramserver.client.values import as_array, assemble, split_value
@@ -225,6 +225,27 @@ class SyncTable(_SyncHandle[TableClient]):
         """
         return self._client.call(self._table.pull(step=step))
 
+    def publish(self, weights: object) -> int:
+        """Set all weights of a versioned table, as one new version, and return its number.
+
+        See `TableClient.publish` for the guarantees and errors.
+        """
+        return self._client.call(self._table.publish(_to_host(self.name, weights)))
+
+    def pull_version(self) -> PublishedVersion:
+        """Pull the newest version of a versioned table; see `TableClient.pull_version`."""
+        return self._client.call(self._table.pull_version())
+
+    def wait_for_version(
+        self, *, newer_than: int, timeout: float | None = None
+    ) -> PublishedVersion | None:
+        """Block until there is a newer version, and pull it; return None after ``timeout`` seconds.
+
+        See `TableClient.wait_for_version` for the arguments and errors.
+        """
+        waiting = self._table.wait_for_version(newer_than=newer_than, timeout=timeout)
+        return self._client.call(waiting)
+
     def push(
         self, gradient: object, *, scale: float = 1.0, learning_rate: float | None = None
     ) -> PushResult:
@@ -263,7 +284,8 @@ class SyncTable(_SyncHandle[TableClient]):
                 the step's gradients, divided by their total number of examples.
 
         Returns:
-            The outcome, summed over slices.
+            The outcome, summed over slices. If the step was complete or had this microbatch already,
+            ``applied`` is False.
 
         Raises:
             UserError: The gradient does not match the table's shapes.
@@ -434,6 +456,7 @@ class SyncClient:
         *,
         optimizer: Optimizer | None = None,
         microbatches: int | None = None,
+        versioned: bool = False,
         min_slice_bytes: int | None = None,
         exist_ok: bool = False,
     ) -> SyncTable:
@@ -445,6 +468,7 @@ class SyncClient:
             optimizer: Applies pushed gradients. Defaults to plain SGD with learning rate 0.1.
             microbatches: The number of microbatches per BSP step; if None, pushes are applied as they
                 arrive.
+            versioned: If True, a writer sets the weights with `SyncTable.publish`.
             min_slice_bytes: The minimum size of a slice, by default 500 kB or more.
             exist_ok: Open the table if it exists with the same shapes and settings.
 
@@ -462,6 +486,7 @@ class SyncClient:
             on_host,
             optimizer=optimizer,
             microbatches=microbatches,
+            versioned=versioned,
             min_slice_bytes=min_slice_bytes,
             exist_ok=exist_ok,
         )

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from paramserver.base import Floats, PeerId, Span
 from paramserver.client.checkpoints import request_checkpoint
+from paramserver.client.publishing import VersionWriter, read_version
 from paramserver.client.pushes import NumberedPush
-from paramserver.client.results import PulledTable, PushResult
+from paramserver.client.results import PublishedVersion, PulledTable, PushResult
 from paramserver.client.retry import Deadline
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import PulledRows, RowPayload, pull_rows
@@ -39,9 +42,11 @@ from paramserver.shard.messages import (
     RoundRules,
 )
 
+log = logging.getLogger(__name__)
+
 
 class TableClient:
-    """A handle to one table: pull its weights and push gradients.
+    """A handle to one table: pull its weights, and push gradients or publish versions.
 
     Get one from `Client.create_table` or `Client.open_table`. Weights and gradients have the
     structure and shapes of the value that the table was created with: an array, or nested dicts,
@@ -70,6 +75,7 @@ class TableClient:
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
         self._step: int | None = None
+        self._last_microbatch: tuple[int, int] | None = None  # with its step
 
     def __repr__(self) -> str:
         return f"<TableClient {self.name!r}, {self._window.opened} pushes>"
@@ -134,7 +140,8 @@ class TableClient:
         """Pull the current weights, or those of a BSP step.
 
         In BSP, all weights are those of one step, which `step` then names. Otherwise each slice is one
-        version, but a push that is in progress may be in only some of the slices.
+        version, but a push that is in progress may be in only some of the slices. A versioned table
+        returns the weights of `pull_version`.
 
         Args:
             step: In BSP, return exactly the weights from which this step starts, and wait until all
@@ -152,6 +159,11 @@ class TableClient:
             UnknownTable: The table was dropped.
         """
         spec = self._spec
+        if spec.is_versioned:
+            if step is not None:
+                raise UserError(f"table {self.name!r} has no steps: call wait_for_version()")
+            self._step, weights = await self.pull_version()
+            return weights
         buffer = PulledTable(spec)
         step = check_integer(step) if step is not None else None
         await read_one_step(self.router, partial(self._read, buffer), step)
@@ -251,6 +263,81 @@ class TableClient:
             self._pulled[index] = version.n
         self._step = min([version.step for version in read.values()])
         return pulled
+
+    # Versions
+
+    @cached_property
+    def _writer(self) -> VersionWriter:
+        return VersionWriter(self.router)
+
+    def _require_versioned(self) -> None:
+        if not self._spec.is_versioned:
+            raise UserError(f"table {self.name!r} has no versions: create it with versioned=True")
+
+    async def publish(self, weights: object) -> int:
+        """Set all weights of a versioned table, as one new version, and wait until it is replicated.
+
+        A table has one writer at a time: a handle's first call takes the table over, and continues its
+        numbering. A call that fails or is interrupted publishes the whole version or nothing.
+
+        Args:
+            weights: Arrays with the table's structure and shapes. Readers get float32 values bit for
+                bit; other types are cast to float32. Must not be modified until the call returns.
+
+        Returns:
+            The number of the new version.
+
+        Raises:
+            UserError: The table is not versioned, or has other shapes. Nothing was sent.
+            NonFinite: The weights contain NaN or infinity. Nothing was sent.
+            Fenced: Another handle has taken the table over, so this one can publish no more.
+            RequestFailed, NotReady: The version may or may not be published. It is safe to call again,
+                with any weights.
+        """
+        self._require_versioned()
+        return await self._writer.publish(flatten(self.name, weights, self._spec))
+
+    async def pull_version(self) -> PublishedVersion:
+        """Pull the newest version of a versioned table.
+
+        Returns:
+            The number and the weights of one version. It is at least as new as every version that any
+            client had published or pulled before this call.
+
+        Raises:
+            UserError: The table is not versioned.
+            RequestFailed, NotReady: A shard did not respond, or the table has no weights yet.
+            UnknownTable: The table was dropped.
+        """
+        self._require_versioned()
+        if (version := await read_version(self.router, 0, self.router.timeout)) is None:
+            raise DeadlineExceeded(
+                f"after {self.router.timeout:g} s table {self.name!r} has no weights yet: if its "
+                "creator has exited, create it with exist_ok=True"
+            )
+        return version
+
+    async def wait_for_version(
+        self, *, newer_than: int, timeout: float | None = None
+    ) -> PublishedVersion | None:
+        """Wait until a versioned table has a newer version, and then pull its newest.
+
+        Args:
+            newer_than: The number of the version that the caller has.
+            timeout: Seconds to wait for the writer; the transfer does not count. With 0, the call only
+                checks for a newer version. With None, it waits for as long as the shards respond.
+
+        Returns:
+            The version, as from `pull_version`. None if there is no newer one after ``timeout``.
+
+        Raises:
+            UserError: The table is not versioned, or a number is out of range.
+            RequestFailed, NotReady: A shard did not respond within the client's timeout.
+            UnknownTable: The table was dropped.
+        """
+        self._require_versioned()
+        seconds = math.inf if timeout is None else check_number("timeout", timeout, 0, math.inf)
+        return await read_version(self.router, check_integer(newer_than, "versions") + 1, seconds)
 
     # Pushes
 
@@ -383,7 +470,8 @@ class TableClient:
             examples: The number of examples in the microbatch.
 
         Returns:
-            The outcome, summed over slices.
+            The outcome, summed over slices. If the step was complete or had this microbatch already,
+            ``applied`` is False. A warning is then logged too, unless the call repeats the last one.
 
         Raises:
             UserError: The gradient does not match the table's shapes, or a number is out of range.
@@ -408,5 +496,16 @@ class TableClient:
         values = flatten(self.name, gradient, spec)
         sums = [PartialSum(Span(microbatch, microbatch + 1), examples, values, rows=rows)]
         push = StepPush(self.router, self.me, sums, step=step, microbatches=spec.microbatches)
+        is_repeated = self._last_microbatch == (step, microbatch)
+        self._last_microbatch = step, microbatch
         await push.send(bounded=True)
+        push.result.applied = not push.was_ignored
+        if push.was_ignored and not is_repeated:
+            log.warning(
+                "table %r ignored microbatch %d of step %d, which it had already: pull, and continue "
+                "at table.step",
+                self.name,
+                microbatch,
+                step,
+            )
         return push.result

@@ -242,8 +242,8 @@ def assemble(shapes: Any, arrays: Arrays, path: str = "") -> Any:
     return arrays[path]
 
 
-def check_integer(number: Any) -> int:
-    """Convert a step, microbatch index or example count, which may be a numpy integer, to an int.
+def check_integer(number: Any, what: str = "step, microbatch and examples") -> int:
+    """Convert a step, version, index or count, which may be a numpy integer, to an int.
 
     Raises:
         UserError: The number is not an integer, is negative, or is too large to be sent.
@@ -251,9 +251,7 @@ def check_integer(number: Any) -> int:
     with contextlib.suppress(TypeError):
         if 0 <= (integer := operator.index(number)) <= MAX_COUNT:
             return integer
-    raise UserError(
-        f"step, microbatch and examples must be integers from 0 to 2**53, not {number!r:.50}"
-    )
+    raise UserError(f"{what} must be integers from 0 to 2**53, not {number!r:.50}")
 
 
 def check_number(

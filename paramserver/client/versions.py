@@ -84,8 +84,7 @@ async def read_one_step(router: Router, read: Read, step: int | None) -> None:
         StepGone: A slice no longer has ``step``.
         DeadlineExceeded: The slices did not hold a common step in time.
     """
-    now = asyncio.get_running_loop().time
-    started = now()
+    started = asyncio.get_running_loop().time()
     found = await read(step)
     if step is not None and max(found) > step:
         raise StepGone(
@@ -95,13 +94,24 @@ async def read_one_step(router: Router, read: Read, step: int | None) -> None:
         )
     if router.entry.spec.consistency != "bsp" or min(found) == max(found):
         return
-    search, reader = StepSearch(min(found)), secrets.token_hex(8)
+    await read_held_step(router, read, min(found), started)
+
+
+async def read_held_step(
+    router: Router, read: Callable[[int], Awaitable[Collection[int]]], oldest: int, started: float
+) -> int:
+    """Make all slices hold one step from ``oldest`` on, ``read`` that step, and return it.
+
+    ``started`` is the event loop time at which the pull began. The slower it is, the longer it holds.
+    """
+    now = asyncio.get_running_loop().time
+    search, reader = StepSearch(oldest), secrets.token_hex(8)
     try:
         for _ in range(MAX_HELD_READS):
             seconds = min(router.timeout + 2 * (now() - started), MAX_HOLD_SECONDS)
             await _hold(router, search, reader, seconds)
             if {*await read(search.step)} == {search.step}:
-                return
+                return search.step
     finally:
         with contextlib.suppress(ParamserverError):
             await router.send_to_all(

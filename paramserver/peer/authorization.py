@@ -37,10 +37,14 @@ PERMISSIONS: dict[type, Permission] = {
     shard.Pull: Permission("reader", reserved_fields=("uncommitted", "worker", "shadows")),
     shard.PullRows: Permission("reader", reserved_fields=("in_step",)),
     shard.ListRows: Permission("reader"),
+    shard.AwaitVersion: Permission("reader"),
+    shard.PullVersion: Permission("reader"),
     shard.HoldStep: Permission("reader"),
     shard.ReleaseStep: Permission("reader", table_field=None),
     CreateTable: Permission("writer", table_field="name"),
     shard.Initialize: Permission("writer"),
+    shard.ClaimTable: Permission("writer"),
+    shard.WriteVersion: Permission("writer"),
     shard.Push: Permission("writer", reserved_fields=("encoded",)),
     # ``rows_checked`` would bypass the shard's memory limit.
     shard.PushSums: Permission(

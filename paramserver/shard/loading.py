@@ -109,4 +109,5 @@ def restore(
 
 def initialize(table: ShardTable, slices: Sequence[Slice], weights: Floats) -> int:
     """Set the initial weights of the slices that have none, and return how many slices those are."""
+    table.raise_if_versioned()
     return restore(table, slices, weights[np.newaxis], [(0, 0)] * len(slices))

@@ -1,4 +1,4 @@
-"""Messages between clients and shards: pulls, pushes and checkpoints. Kinds 64 to 94, and 203.
+"""Messages between clients and shards: pulls, pushes, versions and checkpoints.
 
 A request lists each slice that it touches with that slice's chain version. A body concatenates the
 slices' float32 data in the order of ``slices``; in a push, a block of rows for each sparse table
@@ -21,8 +21,13 @@ MAX_PULL_BYTES = 32 << 20
 """The maximum combined size of the keys in one `PullRows` and of the weights in its reply."""
 MAX_LISTED_ROWS = 1 << 17
 MAX_HOLD_SECONDS = 3600.0
+COMMIT_SLICE = 0
+"""The slice of a versioned table that is written last, and so has the newest published version."""
+WRITER_IDS = 1 << 32
+"""A writer's fencing token is the number of its claim times this constant, plus its random ID."""
 
 Key = Annotated[int, Field(ge=0, lt=1 << 64)]
+Token = Annotated[int, Field(ge=WRITER_IDS, lt=1 << 63)]
 Name = Annotated[str, Field(max_length=MAX_NAME)]
 Scale = Annotated[float, Field(allow_inf_nan=False, ge=-FLOAT32_MAX, le=FLOAT32_MAX)]
 Magnitude = Annotated[float, Field(ge=0, le=1e200)]
@@ -422,6 +427,67 @@ class StageSums(RequestMessage[StageSumsReply]):
     step: Count
     slice: Count
     token: Count
+
+
+@message(141)
+class ClaimReply:
+    """Reply to `ClaimTable`: the token of the table's writer, and the number of its next version."""
+
+    token: int
+    next_version: Count
+
+
+@message(140)
+class ClaimTable(RequestMessage[ClaimReply]):
+    """Ask `COMMIT_SLICE` to accept versions only with ``token``; see `WRITER_IDS`.
+
+    The claim takes effect only if its number follows that of the last one, so a request that arrives
+    late displaces nobody. With ``if_empty``, the table must also have no version yet.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    token: Token
+    if_empty: bool
+
+
+@message(143)
+class VersionReply:
+    """Reply to `WriteVersion` and `AwaitVersion`: a version's number, or None if there is none yet."""
+
+    version: Count | None
+
+
+@message(142)
+class WriteVersion(RequestMessage[VersionReply]):
+    """Write a version to slices of a versioned table, and wait for their backups. Body: the weights."""
+
+    table: str
+    slices: list[SliceRef]
+    token: Token
+    version: Count
+
+
+@message(144)
+class AwaitVersion(RequestMessage[VersionReply]):
+    """Ask `COMMIT_SLICE` for its version, once that is ``minimum`` or ``wait`` seconds have passed."""
+
+    table: str
+    slices: list[SliceRef]
+    minimum: Count
+    wait: Seconds
+
+
+@message(145)
+class PullVersion(RequestMessage[PullReply]):
+    """Request the weights of a version that the client knows to be published.
+
+    If a slice no longer has that version, the reply names the slice's newest, and has no body.
+    """
+
+    table: str
+    slices: list[SliceRef]
+    version: Count
 
 
 @message(73)

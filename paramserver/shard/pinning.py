@@ -18,6 +18,7 @@ from paramserver.config import TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.shard.jobs import Job
 from paramserver.shard.loading import restore
+from paramserver.shard.messages import COMMIT_SLICE
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, Work
@@ -126,6 +127,9 @@ class PinWork(Work):
     BSP, the step stays open on that slice, and the checkpoint is taken at the step's start instead;
     see ``open_step``.
 
+    In a versioned table, the newest version of any slice but `COMMIT_SLICE` may be tentative. Those
+    slices start from the version before, so that the highest reported count is a published version.
+
     Args:
         table: The table.
         slices: Initialized slices of which this shard is the primary.
@@ -170,16 +174,22 @@ class PinWork(Work):
         snapshots = [pin_snapshot(slice_) for slice_ in self.slices]
         size = sum(array.nbytes for snapshot in snapshots for array in snapshot.tensors.values())
         self._max_versions = min(max(VERSIONS_BYTES // max(size, 1), MIN_VERSIONS), MAX_VERSIONS)
+        is_versioned = self.table.spec.is_versioned
+        self._max_versions += is_versioned
         for slice_, snapshot in zip(self.slices, snapshots, strict=True):
             kept = self._kept[slice_.index] = [snapshot]
-            if slice_.previous and slice_.previous[0].step == self._open_step:
+            is_tentative = is_versioned and slice_.index != COMMIT_SLICE
+            if slice_.previous and (is_tentative or slice_.previous[0].step == self._open_step):
                 kept.insert(0, _pin_previous(slice_))
             self.first.append((kept[0].updates, kept[0].step))
             slice_.on_publish.append(self._follow)
 
     def _follow(self, slice_: Slice) -> None:
         kept = self._kept[slice_.index]
-        if self._target is None and len(kept) < self._max_versions:
+        if kept[-1].updates == slice_.n:  # a tentative version was overwritten
+            kept.pop().release()
+            kept.append(pin_snapshot(slice_))
+        elif self._target is None and len(kept) < self._max_versions:
             kept.append(pin_snapshot(slice_))
         elif self._target is not None and slice_.n <= self._target:
             kept.pop().release()

@@ -19,6 +19,7 @@ from paramserver.errors import (
     NotStaged,
     OutOfMemory,
     ParamserverError,
+    Rejected,
     WrongAttempt,
 )
 from paramserver.rpc import (
@@ -40,9 +41,14 @@ from paramserver.shard.dense.pushes import SequencedPush, apply_directly
 from paramserver.shard.dense.steps import StepWork, accept_sums, unblocked_slices
 from paramserver.shard.dense.sums import HeldBodies, HeldBody, Staging
 from paramserver.shard.dense.transaction import StepTransaction, is_alone_at
+from paramserver.shard.dense.versions import claim_table, next_version, write_version
 from paramserver.shard.holds import StepHolds
 from paramserver.shard.messages import (
+    COMMIT_SLICE,
     AwaitRound,
+    AwaitVersion,
+    ClaimReply,
+    ClaimTable,
     Evict,
     EvictReply,
     HeldSteps,
@@ -55,6 +61,7 @@ from paramserver.shard.messages import (
     PullReply,
     PullRows,
     PullRowsReply,
+    PullVersion,
     Push,
     PushedSlice,
     PushReply,
@@ -65,6 +72,8 @@ from paramserver.shard.messages import (
     SliceRef,
     StageSums,
     StageSumsReply,
+    VersionReply,
+    WriteVersion,
 )
 from paramserver.shard.replication.messages import DedupEntry, EntryKind
 from paramserver.shard.rounds.state import (
@@ -149,7 +158,8 @@ class Shard:
                 table = self._store.assign(name, entry.spec, entry.attempt, refs)
                 table.in_transition = any(c.in_transition for c in cluster_map.chains_of(name))
                 table.replicas_here = len(positions_of(cluster_map, name, self._me))
-                table.buffers.shared = has_neighbors and entry.spec.has_dense_steps
+                is_shareable = entry.spec.has_dense_steps or entry.spec.is_versioned
+                table.buffers.shared = has_neighbors and is_shareable
                 if table.buffers.shared:  # the optimizer state is replaced in each step too
                     table.buffers.capacity = (2 + state_count(table.optimizer.name)) * len(refs)
                 table.restoring = entry.storage is not None and entry.storage.restoring is not None
@@ -250,8 +260,13 @@ class Shard:
         table: ShardTable,
         slices: Sequence[Slice],
         reply: Callable[[], Response],
+        *,
+        confirm: bool = False,
     ) -> HandlerResult:
-        """Reply once the slices' current changes are committed on all replicas."""
+        """Reply once the slices' current changes are committed on all replicas.
+
+        With ``confirm``, the backups must also confirm that this shard is still the primary.
+        """
         if table.replication is None:
             return reply()
 
@@ -260,6 +275,9 @@ class Shard:
                 raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
             return reply()
 
+        if confirm:
+            confirmed = table.replication.confirm_condition(slices)
+            return self._reply_when(request, table, confirmed, respond)
         return self._reply_when(request, table, table.replication.commit_condition(slices), respond)
 
     # Pulls
@@ -741,6 +759,64 @@ class Shard:
         count = loading.initialize(table, slices, self._body(request, slices))
         self._applier.published.notify()
         return self._after_commit(request, table, slices, lambda: Response(InitializeReply(count)))
+
+    # Versioned tables
+
+    def _find_versioned(
+        self, request: Request[ClaimTable | WriteVersion | AwaitVersion | PullVersion]
+    ) -> tuple[ShardTable, list[Slice]]:
+        message = request.message
+        table, slices = self._find(request, message.table, message.slices)
+        if not table.spec.is_versioned:
+            raise Rejected(f"table {table.name!r} has no versions: create it with versioned=True")
+        if isinstance(message, ClaimTable | AwaitVersion) and slices[0].index != COMMIT_SLICE:
+            raise BadMessage(f"only slice {COMMIT_SLICE} knows the version of table {table.name!r}")
+        table.raise_if_restoring(slices)
+        return table, slices
+
+    @handles(ClaimTable)
+    def _claim_table(self, request: Request[ClaimTable]) -> HandlerResult:
+        table, slices = self._find_versioned(request)
+        claim_table(table, slices[0], request.message)
+        response = Response(ClaimReply(slices[0].vectors.owner, next_version(slices[0])))
+        return self._after_commit(request, table, slices, lambda: response)
+
+    @handles(WriteVersion)
+    def _write_version(self, request: Request[WriteVersion]) -> HandlerResult:
+        table, slices = self._find_versioned(request)
+        write_version(table, slices, request.message, self._body(request, slices))
+        request.keep().release()  # the next body can arrive while this one is replicated
+        self._applier.published.notify(table.name)
+        response = Response(VersionReply(request.message.version))
+        return self._after_commit(request, table, slices, lambda: response)
+
+    @handles(AwaitVersion)
+    def _await_version(self, request: Request[AwaitVersion]) -> HandlerResult:
+        message = request.message
+        table, slices = self._find_versioned(request)
+
+        def reply(_: bool) -> HandlerResult:
+            newest = slices[0].current
+            response = Response(VersionReply(None if newest is None else newest.step))
+            return self._after_commit(request, table, slices, lambda: response, confirm=True)
+
+        reached = partial(replies.has_reached, table, slices, message.minimum, uncommitted=False)
+        return self._reply_when(request, table, reached, reply, message.wait)
+
+    @handles(PullVersion)
+    def _pull_version(self, request: Request[PullVersion]) -> HandlerResult:
+        """Reply with a published version, once the backups confirm that this shard is the primary.
+
+        A read lease would not do. A deposed primary may still have a dead writer's tentative version,
+        under the number that the next writer has since published at the new primary.
+        """
+        table, slices = self._find_versioned(request)
+        if any(slice_.current is None for slice_ in slices):
+            raise NotReady(f"table {table.name!r} {replies.why_unreadable(table, slices, None)}")
+        found, body = replies.weights_of(slices, request.message.version, uncommitted=True)
+        is_kept = all(one.step == request.message.version for one in found)
+        pulled = Response(PullReply(is_kept, found), body if is_kept else ())
+        return self._after_commit(request, table, slices, lambda: pulled, confirm=True)
 
     # Vectors
 

@@ -297,6 +297,14 @@ class Slice(SliceState):
         for subscriber in self.on_publish:
             subscriber(self)
 
+    def overwrite(self, array: Floats) -> None:
+        """Replace the current weights, which are a tentative version of a versioned table."""
+        self.install([array], self.n, self.step)
+        if not self.replicated:
+            self.committed = self.current
+        for subscriber in self.on_publish:
+            subscriber(self)
+
     def skip_to(self, arrays: Sequence[Floats], n: int, step: int, *, bounded: bool) -> None:
         """Install and commit the result of a burst of BSP steps, on a slice without backups.
 

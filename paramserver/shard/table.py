@@ -265,6 +265,11 @@ class ShardTable:
         if self.restoring and any(slice_.current is None for slice_ in slices):
             raise NotReady(f"table {self.name!r} is being restored from its checkpoint: retry")
 
+    def raise_if_versioned(self) -> None:
+        """Raise `Rejected` if the table's weights may change only by being published."""
+        if self.spec.is_versioned:
+            raise Rejected(f"table {self.name!r} is versioned: call publish() to change it")
+
     def require_steps(self) -> None:
         """Check that a request may name a step, and raise `Rejected` if the table does not use BSP."""
         if not self.has_steps:

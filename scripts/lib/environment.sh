@@ -236,7 +236,7 @@ ensure_promtool() {
 }
 
 # Make a Redis server available, or fail. Like promtool, it is only unpacked into .venv, where
-# scripts/benchmarks/suites/sparse/redis_baseline.py finds it.
+# scripts/benchmarks/harness/redis_server.py finds it.
 ensure_redis() {
   local packages=(redis-server redis-tools libatomic1 libjemalloc2 liblzf1)
   [[ ! -x $venv/redis/usr/bin/redis-server ]] && ! command -v redis-server >/dev/null || return 0

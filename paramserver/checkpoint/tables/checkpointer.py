@@ -303,6 +303,8 @@ class _Checkpoint:
         pin = partial(self._primaries.pin, self._id, leaving=self._leaving)
         versions = await pin()
         (lowest, _), (highest, _) = min(versions), max(versions)
+        if spec.is_versioned:  # that version is published, so every slice has received it
+            return [highest] * len(versions)
         may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1
         if self._leaving is not None and may_catch_up:
             versions = await pin(catch_up=highest)

@@ -41,7 +41,7 @@ from paramserver.errors import UserError
 from paramserver_kernels.codec import CodecName as CodecName
 from paramserver_kernels.optimizer import OptimizerName, OptimizerSpec
 
-Combine = Literal["update", "mean", "solver"]
+Combine = Literal["update", "mean", "solver", "publish"]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 
@@ -243,7 +243,8 @@ class TableSpec(FrozenModel):
         combine: How pushes become the next version of the weights. "update": the optimizer applies
             them. "mean" (BSP only): the pushes are weights, averaged by their numbers of examples.
             "solver" (BSP only): their sum is stored as a vector, from which a solver computes the
-            next version (see `paramserver.shard.vectors.store`).
+            next version (see `paramserver.shard.vectors.store`). "publish" (BSP only): the table
+            takes no pushes, and each step is a version that a client has published.
         state: The number of trailing elements that are non-trainable state, such as running means.
             The optimizer skips them; the pushed values, times the push's scale, are subtracted
             instead. "mean" averages them like the weights.
@@ -284,6 +285,11 @@ class TableSpec(FrozenModel):
         Only such tables use staging, bursts and the replay of steps.
         """
         return self.consistency == "bsp" and self.combine == "update" and not self.rows
+
+    @property
+    def is_versioned(self) -> bool:
+        """True if clients publish the table's weights; see `paramserver.shard.dense.versions`."""
+        return self.combine == "publish"
 
     @property
     def sparse_tables(self) -> list[tuple[str, RowsSpec]]:

@@ -125,6 +125,7 @@ class SequencedPush(Work):
         self._rows = dict(zip(slices, rows, strict=False))
         self._row_update: RowUpdate | None = None
         if table.has_steps:
+            table.raise_if_versioned()
             raise Rejected(f"table {table.name!r} uses BSP: call push_microbatch() instead")
         sequence, acknowledged_below = message.sequence, message.acknowledged_below
         seen = table.dedup.check(self.worker, sequence, acknowledged_below)

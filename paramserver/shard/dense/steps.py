@@ -68,6 +68,7 @@ def accept_sums(
     """
     require_writable(table, slices)
     table.dedup.raise_if_evicted(PeerId(message.worker, message.incarnation))
+    table.raise_if_versioned()
     if not table.has_steps:
         raise Rejected(
             f"table {table.name!r} uses {table.spec.consistency.upper()}: call push() instead "

@@ -57,8 +57,10 @@ class SliceReplica:
         if arrays:
             sent = enumerate(arrays[1 + states :], 1)
             previous = [Weights(array, batch.n - age, batch.step - age) for age, array in sent]
-            # The batch leaves out the steps that this replica is known to have.
-            for own in filter(None, (backup.current, *backup.previous)):
+            # The batch leaves out the steps that this replica is known to have. If it lacks others
+            # too, one of those may have overwritten a tentative version that this replica has.
+            has_gap = len(previous) < batch.changes.count(None) - 1
+            for own in () if has_gap else filter(None, (backup.current, *backup.previous)):
                 if len(previous) < RETAINED_STEPS and own.step == batch.step - 1 - len(previous):
                     previous.append(own)
             backup.install(arrays[: 1 + states], batch.n, batch.step)

@@ -49,6 +49,7 @@ class ComputeWork(Work):
                 without a solver.
         """
         super().__init__(table, slices)
+        table.raise_if_versioned()
         if sum(len(combination.summands) for combination in message.combinations) > MAX_SUMMANDS:
             raise BadMessage(f"a request may have at most {MAX_SUMMANDS} summands")
         if WEIGHTS in (message.put, message.get):

@@ -38,7 +38,8 @@ async def shard_role(channel: ParentChannel) -> None:
     """Run a shard of `Children.start_shards`. With a secret, it is reached over TLS."""
     settings, secret = channel.settings, secret_of(channel)
     # A peer that advertises another address than its own offers no Unix socket.
-    config = ClusterConfig(advertise="localhost" if secret else None, replicas=settings["replicas"])
+    advertise = "localhost" if secret or settings.get("tcp") else None
+    config = ClusterConfig(advertise=advertise, replicas=settings["replicas"])
     peer = Peer(
         PeerConfig(cluster=config),
         new_identity(settings["peer"]),

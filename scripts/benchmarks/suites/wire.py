@@ -24,7 +24,8 @@ from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.processes import Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
-from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.harness.suite import Settings, Suite, in_turn
+from scripts.benchmarks.suites import publishing
 from scripts.benchmarks.suites.cluster import client_role, create, pull, secret_of, shard_role
 
 SIZES = {"1KiB": 1 << 10, "1MiB": 1 << 20, "4MiB": 4 << 20, "16MiB": 16 << 20, "64MiB": 64 << 20}
@@ -89,8 +90,9 @@ SUITE = Suite(
         "received: BSP push until checked for NaN (of a closed step); applied: ASP push, SGD",
         "sequential transfers between two processes; ours use a Unix socket and shared memory",
         "tls: as between machines; both sides use TLS 1.3 over loopback TCP",
+        "publish: 100 MB with two replicas, until four readers have it, vs. Redis (SET, WAIT, GET)",
     ),
-    run,
+    in_turn(run, publishing.run),
 )
 
 

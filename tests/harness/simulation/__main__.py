@@ -64,6 +64,9 @@ def simulate(
     follow: Annotated[
         bool, typer.Option("--follow", help="Simulate a run that follows files, with rollbacks.")
     ] = False,
+    library: Annotated[
+        bool, typer.Option("--library", help="Simulate clients that publish and pull versions.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -90,6 +93,7 @@ def simulate(
         scripts=scripts,
         lost_state=lost_state,
         follow=follow,
+        library=library,
     ):
         completed += 1
         events.update(result.events)

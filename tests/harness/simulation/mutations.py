@@ -6,6 +6,7 @@ A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defe
 run has sparse tables; with ``slow-network = true``, compression or DiLoCo. With
 ``faulty-disk = true``, they damage checkpoints. With ``scripts = true``, the workers execute a script.
 With ``lost-state = true``, the coordinator restarts. With ``follow = true``, the run follows files.
+With ``library = true``, clients publish and pull versions.
 
 ``seed`` is the seed that last detected the bug. It is tried first, so that a run is short. A change of
 timing can make it miss; `run_mutations` then searches all seeds, and records the new one in the file.
@@ -34,7 +35,16 @@ from tests.harness.simulation.runner import simulate
 ROOT = Path(__file__).resolve().parents[3]
 MUTATIONS = sorted((ROOT / "tests" / "mutations").glob("*.toml"))
 SOURCE_DIRS = ("paramserver", "nodes", "kernels", "tests")
-KINDS = ("durable", "rows", "slow-network", "faulty-disk", "scripts", "lost-state", "follow")
+KINDS = (
+    "durable",
+    "rows",
+    "slow-network",
+    "faulty-disk",
+    "scripts",
+    "lost-state",
+    "follow",
+    "library",
+)
 """The options of the simulator that a mutation can set."""
 
 

@@ -51,6 +51,7 @@ from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
+from tests.harness.simulation.versioned import VersionedScenario, run_versioned_scenario
 
 RUN_TIMEOUT = 150.0
 """Virtual seconds that a run may take, including faults."""
@@ -103,6 +104,7 @@ def simulate(
     scripts: bool = False,
     lost_state: bool = False,
     follow: bool = False,
+    library: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
@@ -110,7 +112,7 @@ def simulate(
     shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
     script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
-    run's data arrives file by file.
+    run's data arrives file by file. With ``library``, clients publish and pull versions.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -118,6 +120,8 @@ def simulate(
     scenario = (
         DurableScenario.generate(seed, rows=rows)
         if durable
+        else VersionedScenario.generate(seed)
+        if library
         else LostStateScenario.generate(seed)
         if lost_state
         else FollowScenario.generate(seed, rows=rows)
@@ -136,6 +140,7 @@ def simulate(
 def simulate_scenario(
     scenario: Scenario
     | DurableScenario
+    | VersionedScenario
     | DiskScenario
     | DetachedScenario
     | ScriptScenario
@@ -177,6 +182,8 @@ def simulate_scenario(
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
                 if isinstance(scenario, DurableScenario)
+                else run_versioned_scenario(scenario, loop, trace, events)
+                if isinstance(scenario, VersionedScenario)
                 else run_lost_state_scenario(scenario, loop, trace, events)
                 if isinstance(scenario, LostStateScenario)
                 else run_follow_scenario(scenario, loop, trace, Path(directory), events)

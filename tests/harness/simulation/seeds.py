@@ -25,6 +25,7 @@ def run_seeds(
     scripts: bool = False,
     lost_state: bool = False,
     follow: bool = False,
+    library: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     run = partial(
@@ -38,6 +39,7 @@ def run_seeds(
         scripts=scripts,
         lost_state=lost_state,
         follow=follow,
+        library=library,
     )
     if jobs == 1:
         yield from map(run, seeds)

@@ -31,15 +31,25 @@ from tests.harness.wire import SECONDS, connected
 # These lists repeat the product's on purpose: opening a message to a role takes a change in both.
 READS = {
     "AwaitRestore",
+    "AwaitVersion",
     "CountUnloaded",
     "GetMap",
     "HoldStep",
     "ListRows",
     "Pull",
     "PullRows",
+    "PullVersion",
     "ReleaseStep",
 }
-WRITES = {"CheckpointTable", "CreateTable", "Initialize", "Push", "PushSums"}
+WRITES = {
+    "CheckpointTable",
+    "ClaimTable",
+    "CreateTable",
+    "Initialize",
+    "Push",
+    "PushSums",
+    "WriteVersion",
+}
 
 ONE = np.ones(4, np.float32)
 IDS = np.arange(4)

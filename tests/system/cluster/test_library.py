@@ -61,7 +61,7 @@ def client(shard: str) -> Iterator[SyncClient]:
 
 async def test_sync_client_works_inside_a_running_loop(client: SyncClient) -> None:
     table = client.create_table("net", MODEL, optimizer=ADD)
-    assert table.push(MODEL).committed
+    assert table.push(MODEL).applied
     pulled = client.open_table("net").pull()
     assert repr(pulled) == repr(
         {
@@ -190,7 +190,7 @@ def test_push_microbatch_waits_for_the_step(client: SyncClient) -> None:
     with ThreadPoolExecutor(1) as pool:
         late = pool.submit(table.push_microbatch, [0, 2.0], step=0, microbatch=0)
         table.push_microbatch([1, 2.0], step=0, microbatch=1)
-        assert late.result().committed
+        assert not late.result().applied, "the step had this microbatch from the first call"
     assert table.pull(step=1).tolist() == [7.5, 6.0]
 
 

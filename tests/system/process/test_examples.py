@@ -21,10 +21,11 @@ pytestmark = pytest.mark.usefixtures("no_orphans")
 EXAMPLES = ROOT / "examples"
 
 
-def test_custom_solver(tmp_path: Path) -> None:
+def output_of(example: str, tmp_path: Path) -> str:
+    """Run an example with the address of a new shard, and return what it prints."""
     with shard_thread() as shard:
         result = subprocess.run(
-            [sys.executable, EXAMPLES / "custom_solver.py", shard.address],
+            [sys.executable, EXAMPLES / example, shard.address],
             cwd=tmp_path,
             env=environment(PYTHONPATH=os.pathsep.join([str(ROOT), *sys.path])),
             capture_output=True,
@@ -32,7 +33,15 @@ def test_custom_solver(tmp_path: Path) -> None:
             timeout=60,
         )
     assert result.returncode == 0, result.stderr
-    assert float(result.stdout.removeprefix("accuracy ")) > 0.85
+    return result.stdout
+
+
+def test_custom_solver(tmp_path: Path) -> None:
+    assert float(output_of("custom_solver.py", tmp_path).removeprefix("accuracy ")) > 0.85
+
+
+def test_cartpole(tmp_path: Path) -> None:
+    assert "solved: version" in output_of("cartpole.py", tmp_path)
 
 
 @pytest.mark.long

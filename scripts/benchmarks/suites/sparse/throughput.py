@@ -6,13 +6,14 @@ import numpy as np
 
 from paramserver.client.connect import Client
 from paramserver.config.spec.rows import SparseOptimizer
+from scripts.benchmarks.harness import redis_server
 from scripts.benchmarks.harness.comparison import compare
 from scripts.benchmarks.harness.frameworks import is_installed
 from scripts.benchmarks.harness.processes import BenchProcess, Children
 from scripts.benchmarks.harness.reporter import Reporter
 from scripts.benchmarks.harness.results import Case, Prepared
 from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.sparse import redis_baseline, workload
+from scripts.benchmarks.suites.sparse import workload
 
 TARGETS = {"redis": 3.0, "torch": 0.3}
 """The target ratios with one replica, which is what the baselines have."""
@@ -33,8 +34,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         async def start_baseline(name: str) -> BenchProcess | None:
             if name == "torch" and is_installed(name, reporter):
                 return await children.start(name, ours=False, cores=both)
-            if name == "redis" and redis_baseline.is_installed(reporter):
-                address = await children.enter_async_context(redis_baseline.serve(server))
+            if name == "redis" and redis_server.is_installed(reporter):
+                address = await children.enter_async_context(redis_server.serve([server]))
                 return await children.start(name, ours=False, cores=(client,), address=address)
             return None
 
