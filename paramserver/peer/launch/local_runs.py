@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from paramserver.base import write_atomic
-from paramserver.config import ClusterSecret, Keyring
+from paramserver.config import ClusterSecret, Keyring, accepted_secrets
 from paramserver.errors import NotReady, UserError
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
@@ -65,7 +65,7 @@ def register_local_run(
             if isinstance(secret, Keyring):
                 local = LocalRun(run, cluster, address, secret_file=str(secret.path))
             else:
-                local = LocalRun(run, cluster, address, secret.hex())
+                local = LocalRun(run, cluster, address, accepted_secrets(secret)[0].hex())
             info = json.dumps(asdict(local))
             published = stack.enter_context(publish(PUBLISHED_NAME, info.encode()))
             path = _state_dir() / f"{run}-{os.getpid()}.json"
