@@ -40,7 +40,9 @@ class Digest(FrozenModel):
 
 
 class Identity(FrozenModel):
-    """What a worker executes. Nothing in it depends on where the machine keeps the files.
+    """Hashes of a worker's code and arguments, which the driver compares with those of the run.
+
+    They do not depend on where the machine keeps the files.
 
     Attributes:
         modules: The script and the user's modules that it has imported, by module name.

@@ -27,7 +27,11 @@ SaveState = Callable[[Path], None]
 
 
 class Collective(Protocol):
-    """One worker's side of a collective."""
+    """One worker's handle on a collective, such as the sum of a step's gradients.
+
+    Call `next` to get parts to compute, contribute them with `send` and `finish`, and repeat until
+    `next` returns the result.
+    """
 
     def next(self) -> Span | Total:
         """Return the next range of parts that this worker must compute, or the result.
@@ -47,7 +51,9 @@ class Collective(Protocol):
         """
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        """End the current subtree with the bytes of each of its parts. Arrays not sent are zeros.
+        """Complete the parts that `next` has assigned, with each part's bytes, such as its metrics.
+
+        An array that was not passed to `send` counts as zeros.
 
         ``examples`` is the number of training examples in the subtree, from which the worker's speed is
         measured. It is 0 in any other collective.
@@ -55,7 +61,7 @@ class Collective(Protocol):
 
 
 class Group(Protocol):
-    """The workers that execute one script.
+    """The interface through which a script's loop communicates with the other workers of its run.
 
     Attributes:
         settings: The run's `nodes.frameworks.settings.ScriptConfig`, or None without a run.
@@ -65,18 +71,18 @@ class Group(Protocol):
 
     @property
     def is_main(self) -> bool:
-        """True in at most one worker. The value changes only during a call of another method.
+        """True if this is the main worker. The value changes only during a call of another method.
 
         Before `join`, it is the result of `claim_main`.
         """
 
     @property
     def name(self) -> str:
-        """This worker's key in `Total.workers`."""
+        """This worker's name, which is also its key in `Total.workers`."""
 
     @property
     def members(self) -> Sequence[str]:
-        """One string for each incarnation of a worker, the oldest first.
+        """The identifiers of the current workers, oldest first. A restarted worker gets a new one.
 
         It is the same in all workers between two boundaries, even if one of them fails meanwhile.
         """
@@ -87,27 +93,35 @@ class Group(Protocol):
 
     @property
     def initial_microbatches(self) -> int:
-        """The run's first number of microbatches, whose size every worker has the memory for."""
+        """The number of microbatches per step at the run's start.
+
+        Every worker is assumed to have enough memory for a microbatch of the resulting size.
+        """
 
     @property
     def merged(self) -> Sequence[int]:
-        """The microbatches of each worker that has any, if they form one part of a step; else empty.
+        """How many microbatches each worker merges into a single part; empty if they are not merged.
 
-        A collective with that many parts gives one to each of these workers, in order.
+        Workers of unequal speed merge their microbatches, so that each sends only one sum. Workers
+        without microbatches are left out. A collective with ``len(merged)`` parts assigns one part to
+        each of the others, in order.
         """
 
     def share(self, parts: int) -> Sequence[int]:
         """Return the parts that this worker would compute in a collective, for prefetching."""
 
     def claim_main(self) -> bool:
-        """Return, before `join`, whether this worker is to run the main worker's set-up.
+        """Ask for the main worker's role before `join`, and return True if this worker gets it.
 
-        The result is False only once the worker that runs it has called `join`. If the script acts on
-        the result, call `require_main_setup`. After `join`, `is_main` decides.
+        A worker that gets it runs the main worker's set-up. In the others, the call blocks until that
+        worker has called `join`. If the script acts on the result, call `require_main_setup`. After
+        `join`, use `is_main` instead.
         """
 
     def join(self, description: Description) -> Path | None:
-        """Join the other workers. Call this once, before all but the two methods for the set-up.
+        """Join the other workers, and fetch the state from which this worker must continue.
+
+        Call this once. Only `claim_main` and `require_main_setup` may be called earlier.
 
         Returns:
             A file that a `SaveState` has written at a boundary, or None to start at the script's top.
@@ -116,7 +130,7 @@ class Group(Protocol):
         """
 
     def arrive(self) -> None:
-        """Report that this worker has reached the boundary of the file that `join` returned."""
+        """Report that this worker has caught up to the boundary where its loaded state was saved."""
 
     def confirm(self) -> None:
         """Report that this worker has taken a step, and agrees with the others. It may be repeated.

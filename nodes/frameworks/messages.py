@@ -166,7 +166,10 @@ class PutState(RequestMessage[StatePiece]):
 
 @message(253)
 class PublishState(RequestMessage[StatePiece]):
-    """Say that ``file`` is complete with ``size`` bytes. The other fields are those of `SavedState`."""
+    """Tell the driver that the state ``file`` is completely written, and has ``size`` bytes.
+
+    The other fields are those of `SavedState`.
+    """
 
     attempt: Count
     file: Token
@@ -179,7 +182,10 @@ class PublishState(RequestMessage[StatePiece]):
 
 @message(254)
 class FetchState(RequestMessage[StatePiece]):
-    """Read ``count`` bytes from ``offset`` on of a state; see `StateStore.fetch` for ``generation``."""
+    """Ask the driver for ``count`` bytes of a state file, starting at ``offset``.
+
+    `StateStore.fetch` describes ``generation``, which selects the file.
+    """
 
     attempt: Count
     generation: Count | None

@@ -71,7 +71,7 @@ class ScriptConfig(RunSettings):
 
     @property
     def works_in_place(self) -> bool:
-        """The value of ``project.in_place``, with its default."""
+        """True if the workers run in the user's directory, instead of in working copies."""
         if self.project.in_place is None:
             return self.launch.on in ("local", "slurm")
         return self.project.in_place

@@ -106,8 +106,9 @@ class _LoaderEpochs:
 class Accelerator(accelerate.Accelerator):
     """Replaces ``accelerate.Accelerator``. Start the script with ``paramserver run`` or ``python``.
 
-    A step has the batches that it has in one process, so ``num_processes`` is 1. Every worker runs the
-    whole of any other loop than that over a step, so ``gather_for_metrics`` has all results.
+    A step trains on the same batches for any number of workers, so ``num_processes`` is always 1. The
+    workers divide only the microbatches of `steps` among themselves. Each of them executes any other
+    loop in full, such as a validation, so ``gather_for_metrics`` already has all results.
 
     Args:
         *arguments: As for ``accelerate.Accelerator``.
@@ -164,7 +165,10 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def run(self) -> TorchRun:
-        """The run. It begins at its first use, which should follow ``prepare`` and `register`."""
+        """The script's `TorchRun`, which is created when it is first used.
+
+        Use it only after ``prepare`` and `register`, whose objects become its registered state.
+        """
         prepared = _prepared_by(self)
         objects = [*prepared.models, *prepared.others, *self._registered]
         if self._run is not None and [*map(id, objects)] == [*map(id, self._objects_of_run)]:
@@ -239,7 +243,11 @@ class Accelerator(accelerate.Accelerator):
 
     @contextlib.contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
-        """Do nothing within a step, which accumulates by itself. Any other loop is refused."""
+        """Let a script keep its ``with accelerator.accumulate(model):`` block, which has no effect.
+
+        The run accumulates the gradients itself. Outside a loop over `steps`, the block raises a
+        `UserError` that explains how to port the loop.
+        """
         if not self._in_step:
             raise UserError(_PORT_THE_LOOP)
         yield
@@ -298,13 +306,17 @@ class Accelerator(accelerate.Accelerator):
     on_last_process = on_main_process
 
     def wait_for_everyone(self) -> None:
-        """Wait as ``run.barrier`` does. During the set-up, the main worker is ahead anyway."""
+        """Wait until all workers have called this method, as ``run.barrier`` does.
+
+        Before the script has joined its run, the call returns at once, because the main worker
+        completes its set-up ahead of the others.
+        """
         self._refuse_in_microbatch("wait for the other workers")
         if self._script.has_joined:
             self._script.barrier()
 
     def set_trigger(self) -> None:
-        """Make the next `check_trigger` true in all workers, unless this pass is only a check."""
+        """Make the next `check_trigger` return True in all workers. A probe's call is ignored."""
         microbatch = self._run._microbatch if self._run is not None else None
         if microbatch is None or not microbatch.is_probe:
             super().set_trigger()

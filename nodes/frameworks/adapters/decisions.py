@@ -24,11 +24,12 @@ NEGLIGIBLE_SECONDS = 0.005
 
 
 class HookAttributes(Attributes):
-    """The attributes of a trainer, module or callback, whose set-up ends before its first hook.
+    """Tracks which attributes of a library's trainer, module or callback are registered state.
 
-    What the hooks before the loop change is state, because a joining worker runs them with a ``model``
-    that is already trained. Only their flags are set-up, as in ``self.writes = is_global_zero``. An
-    attribute may have any size, since it may be an average of the weights.
+    Unlike in `Attributes`, a change by a hook before the training loop also makes an attribute state.
+    A joining worker runs such hooks on a ``model`` that is already trained, so it would compute other
+    values. Booleans that those hooks set stay each worker's own, as in ``self.writes =
+    is_global_zero``. An attribute may have any size, since it may be an average of the weights.
     """
 
     def __init__(self, owner: object, model: object, ignored: Collection[str] = ()) -> None:
@@ -37,7 +38,7 @@ class HookAttributes(Attributes):
         super().end_setup(TORCH, registered=[id(model)])
 
     def end_setup(self, framework: Framework, registered: Collection[int]) -> None:
-        """Remember the flags, unless an earlier loop has done so."""
+        """When the first loop begins, record the boolean attributes, to detect later changes."""
         if not self._has_loop_begun:
             self._has_loop_begun = True
             for name, value in self._candidates(registered):
@@ -68,7 +69,10 @@ class _Note(NamedTuple):
 
 
 class Decisions:
-    """The decisions of one training.
+    """Keeps the control flags and callbacks of all workers equal to the main worker's.
+
+    An adapter creates one for each training, and calls `follow` after the library's callbacks have
+    run. If a callback stops the training early, for example, all workers then stop at the same step.
 
     Args:
         script: The script.
@@ -84,11 +88,12 @@ class Decisions:
         self._depends_on: str | None = None
 
     def follow(self, label: str, flags: Any) -> Any:
-        """Return the ``flags`` of the main worker or, while there is none, of the oldest one.
+        """Return the main worker's control ``flags``, or the oldest worker's if there is no main one.
 
-        All workers must call this method at the same place, which ``label`` names. If the main worker
-        was lost with attributes that were too large to pass on after every step, the run returns to
-        its last checkpoint, which has them.
+        All workers must call this method at the same place, which ``label`` names. If the time budget
+        allows, it also copies the main worker's attributes of ``owners`` to the others. If that
+        worker is lost while they may lack its latest attributes, the run returns to its last
+        checkpoint.
         """
         script = self._script
         if script.workers.is_alone and self._depends_on is None:

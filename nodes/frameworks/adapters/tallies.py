@@ -22,10 +22,11 @@ _REGISTERED = ("_parameters", "_buffers")
 
 
 class Tallies:
-    """The lists and numbers of some objects, also within dicts, such as a trainer's metrics.
+    """Merges the changes that microbatches make to lists and counters, such as a trainer's metrics.
 
-    A worker takes back what its microbatch has done to them, and after the step every worker applies
-    the changes of all microbatches in order. Lists then are as in one process.
+    Call `take_back` after each microbatch, to undo and collect its changes. After the step, every
+    worker passes the changes of all microbatches to `apply`, in order. The values then are as if one
+    process had computed the step. Lists and counters within dicts are tracked too.
 
     Args:
         owners: The objects by name.
@@ -38,7 +39,10 @@ class Tallies:
         self._before = {key: (value, mark) for key, _, value, mark in _walk(self._root, ())}
 
     def take_back(self) -> list[tuple[Key, bool, Any]]:
-        """Undo the changes so far. Return the key of each, whether it is an addition, and its value.
+        """Undo a microbatch's changes to the lists and counters, and return them for `apply`.
+
+        A change consists of the attribute's path, a flag that is True for an addition and False for a
+        replacement, and the added or new value.
 
         Raises:
             UserError: Anything else has changed in place, or a number that is no counter.
@@ -65,7 +69,7 @@ class Tallies:
         return changes
 
     def apply(self, changes: Iterable[tuple[Key, bool, Any]]) -> None:
-        """Apply results of `take_back`."""
+        """Redo the changes that `take_back` has collected for a microbatch, in any worker."""
         for (*path, name), is_addition, value in changes:
             parent: Any = self._root
             for part in path:

@@ -26,7 +26,7 @@ MAX_QUOTED_CHARS = 160
 
 
 class Finding(NamedTuple):
-    """One line about a scenario. Only a failure makes the scenario fail."""
+    """A failure, warning or remark that ``paramserver check`` prints under a scenario."""
 
     severity: Literal["failure", "warning", "remark"]
     text: str
@@ -40,7 +40,7 @@ class TensorSummary(NamedTuple):
 
 
 class Content(NamedTuple):
-    """The lines of a text file, or the hashed parts of any other file."""
+    """A file as ``paramserver check`` compares it: its lines of text, or else hashes of its parts."""
 
     lines: Sequence[TextLine] = ()
     parts: frozenset[str] = frozenset()
@@ -82,7 +82,10 @@ class Observation:
         return [TextLine(line.text, line.step) for line in lines if line.text not in warnings]
 
     def values(self, *kinds: Kind) -> defaultdict[tuple[int, str], set[str]]:
-        """Return the values that any worker has recorded, by step and name. As text, NaNs are equal."""
+        """Return the distinct values in the records of the given kinds, by step and name.
+
+        Each value is converted with `repr`, so that two NaNs compare equal.
+        """
         values = defaultdict[tuple[int, str], set[str]](set)
         for record in self.select(*kinds):
             for name, value in record.values.items():
@@ -139,7 +142,7 @@ class Comparison:
         return list(dict.fromkeys(names))
 
     def uncompared_files(self) -> list[str]:
-        """Return the files of which nothing is equal in the two undisturbed runs."""
+        """Return the files that cannot be compared, since the undisturbed runs differ in all parts."""
         names = []
         for name, content in self.baseline.files.items():
             repeated = self._counterpart(name, self._repeat)

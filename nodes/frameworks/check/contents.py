@@ -44,7 +44,11 @@ def read_weights(path: Path) -> dict[str, TensorSummary]:
 
 
 def read_content(path: Path) -> Content:
-    """Return the lines or the parts of a file. One of an unknown format has a single part."""
+    """Read a file that a script has written, in the form in which runs are compared.
+
+    A text file gives its lines. A safetensors, zip or pickle file gives hashes of its parts, and any
+    other file a single hash.
+    """
     with path.open("rb") as file:
         start = file.read(MAX_TEXT_BYTES)
         file.seek(0)

@@ -45,7 +45,9 @@ def create_group(worker: WorkerPeer) -> ClusterGroup:
 
 
 class RehearsalGroup(ClusterGroup):
-    """A `ClusterGroup` that follows a journal's instructions. It implements `Rehearsal` too.
+    """A worker's group under ``paramserver check``: it shortens loops, records, and injects faults.
+
+    It follows the `Instructions` in a `RehearsalJournal`, and implements `Rehearsal`.
 
     Unless the user has fixed the microbatches, every step has `MICROBATCHES`, so that the weights do
     not depend on the workers. The run's settings do not say so, because the split check would take that
@@ -89,7 +91,7 @@ class RehearsalGroup(ClusterGroup):
 
     @property
     def merged(self) -> Sequence[int]:
-        """Return nothing, because merged microbatches would depend on the workers' speeds."""
+        """Return an empty tuple: a check never merges microbatches, since that depends on timing."""
         return ()
 
     def begin_phase(self, state: ScriptState) -> None:

@@ -31,7 +31,7 @@ Kind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Instructions:
-    """What the workers of a scenario do.
+    """How the workers of a ``paramserver check`` scenario shorten the script, and which fault occurs.
 
     Attributes:
         epochs: The most iterations of a loop over epochs.
@@ -50,7 +50,7 @@ class Instructions:
 
 @dataclass(frozen=True, slots=True)
 class JournalEntry:
-    """One event in a worker.
+    """An event that a worker records for ``paramserver check``, such as a step or a printed line.
 
     Attributes:
         kind: What has happened. It determines the meaning of ``text`` and ``values``.

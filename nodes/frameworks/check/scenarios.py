@@ -25,7 +25,7 @@ SUSPECTS_REMARK = Finding(
 
 
 class Scenario(NamedTuple):
-    """A way to run the script. ``workers`` is the value of ``paramserver run --workers``."""
+    """One way in which ``paramserver check`` runs a script: a number of workers, and maybe a fault."""
 
     name: str
     workers: str
@@ -43,7 +43,7 @@ SCENARIOS = (ALONE, REPEAT, TWO_WORKERS, JOIN, KILL, RESUME)
 
 @dataclass(frozen=True, slots=True)
 class ScenarioResult:
-    """The judgment of one scenario.
+    """The outcome of one scenario, as ``paramserver check`` reports it.
 
     Attributes:
         name: The scenario's name.
@@ -61,11 +61,11 @@ class ScenarioResult:
 
 
 def choose_fault_step(baseline: Observation) -> int | None:
-    """Return the number of steps after which the faults strike, or None if the run is too short.
+    """Return the number of steps after which to inject faults, or None if the run is too short.
 
-    A worker that starts late in the last phase has the most to skip. The epoch is not the first, whose
-    variables still have their initial values. If possible, it is not the last either, so that a
-    deferred worker can still join, and a running average can recover.
+    The step is late in the last phase, where a joining worker skips the most code. The choice avoids
+    the first epoch, in which unregistered variables still have their initial values. If possible, it
+    also avoids the last, so that a deferred worker can still join, and a running average can recover.
     """
     steps = baseline.steps
     boundaries = [one for one in baseline.select("boundary") if 0 < one.step < steps]
@@ -94,7 +94,7 @@ def judge_baseline(run: Observation) -> ScenarioResult:
 
 
 def judge_repeat(run: Observation, comparison: Comparison) -> ScenarioResult:
-    """Judge the second undisturbed run, which shows what can be compared."""
+    """Judge the second undisturbed run, and report what differs from the first without any fault."""
     if run.error is not None:
         return _unfinished(REPEAT, run)
     findings = _incidents(run)
@@ -113,7 +113,10 @@ def judge_repeat(run: Observation, comparison: Comparison) -> ScenarioResult:
 def judge(
     scenario: Scenario, run: Observation, comparison: Comparison, healthy: Observation | None
 ) -> ScenarioResult:
-    """Judge any later scenario. ``healthy`` is as in `Comparison.suspects`."""
+    """Decide whether a scenario passes, by comparing its run with the two undisturbed runs.
+
+    `Comparison.suspects` describes ``healthy``.
+    """
     suspects = comparison.suspects(run, healthy)
     if run.error is not None:
         return _unfinished(scenario, run, suspects)

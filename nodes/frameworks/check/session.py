@@ -35,7 +35,7 @@ MAX_LOG_LINES = 30
 
 
 class CheckSession:
-    """Checks one script.
+    """Runs one script through all scenarios of ``paramserver check``.
 
     Args:
         script: The script's path, or ``-m`` and its module, and then its arguments.

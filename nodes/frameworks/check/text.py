@@ -42,8 +42,8 @@ class Mismatch(NamedTuple):
     Attributes:
         expected: The line.
         found: The line with other numbers that stands in its place, if there is one.
-        is_first: True if no earlier line has its template.
-        is_last: True if no later line has its template.
+        is_first: True if no earlier line has the same text, apart from its numbers.
+        is_last: True if no later line has that text.
     """
 
     expected: TextLine
@@ -58,7 +58,7 @@ class _Row(NamedTuple):
 
 
 def is_timing(name: str) -> bool:
-    """Return True if a name says that its value measures the machine, and not the training."""
+    """Return True if a metric's name suggests a time, a speed or an amount of memory."""
     return re.search(_LABEL, name, re.IGNORECASE) is not None
 
 

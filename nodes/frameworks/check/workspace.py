@@ -25,7 +25,9 @@ def absolute(path: str | Path) -> Path:
 
 
 class Workspace:
-    """The copy of the current directory. It is empty until `reset` is called.
+    """A temporary copy of the current directory, in which ``paramserver check`` runs the script.
+
+    Call `reset` before each scenario. The copy is empty until the first call.
 
     Args:
         root: The directory that stands for ``/``. Its parent is never copied.

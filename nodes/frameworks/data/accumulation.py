@@ -12,7 +12,9 @@ from nodes.frameworks.data.sources import BatchSource
 
 
 class JoinedBatches:
-    """The examples of consecutive batches; see `StepExamples`. A part lies within one of them.
+    """Presents consecutive batches as the `StepExamples` of one step, for gradient accumulation.
+
+    A microbatch must not span two of the batches.
 
     Attributes:
         counts: The number of examples in each batch.
@@ -34,7 +36,7 @@ class JoinedBatches:
         return batch.load(Part(start, stop, seed))
 
     def probe(self, seed: int) -> Probe:
-        """Summarize the first batch."""
+        """Summarize the first batch, with which workers check that they have the same data."""
         return self._batches[0].probe(seed)
 
 

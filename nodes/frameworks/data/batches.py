@@ -49,18 +49,24 @@ class StepExamples(Protocol):
         """
 
     def probe(self, seed: int) -> Probe:
-        """Summarize the whole batch, as loaded under ``seed``. This may load it several times."""
+        """Return a summary of the batch, with which workers check that they have the same data.
+
+        The batch is loaded with the random ``seed``, possibly several times.
+        """
 
 
 class Uncollated:
-    """A batch that is split first and collated then, because its rows would not be its examples."""
+    """A list of examples with its collate function, so that each microbatch is collated separately.
+
+    Use it if a collated batch would not have one row per example, as with packed sequences.
+    """
 
     def __init__(self, collate: Callable[[Any], Any], examples: list[Any]) -> None:
         self.collate, self.examples = collate, examples
 
 
 def split_batch(batch: Any, framework: Framework) -> StepExamples:
-    """Return the examples of a batch that is already collated, or of an `Uncollated` one."""
+    """Wrap a collated or `Uncollated` batch as `StepExamples`, from which microbatches are loaded."""
     return (_Listed if isinstance(batch, Uncollated) else _Collated)(batch, framework)
 
 

@@ -27,7 +27,9 @@ _EXACT = {int, bool, str, bytes, type(None)}
 
 
 class Probe(NamedTuple):
-    """A summary of a batch. A field is None if the batch differs in it each time that it is loaded.
+    """A summary of a batch, which workers compare to check that they have the same data.
+
+    A field is None if its value changes each time that the batch is loaded.
 
     Attributes:
         checksum: A 63-bit hash of the batch's keys and shapes, and of all values that are not floats.
@@ -47,7 +49,10 @@ class Probe(NamedTuple):
 
 
 def summarize(batch: Any, framework: Framework) -> Probe:
-    """Summarize a collated batch. Of an object that is no container, only the type counts."""
+    """Return the `Probe` of a collated batch, with which workers compare their data.
+
+    For an object whose content cannot be read, only the type is hashed.
+    """
     digest, sums, count = xxhash.xxh3_64(), np.zeros((GROUPS, 2)), 0
     for leaf in _leaves(batch, framework):
         if isinstance(leaf, str):
@@ -68,10 +73,10 @@ def summarize(batch: Any, framework: Framework) -> Probe:
 
 
 def probe_repeated(probes: Sequence[Probe], earlier: Probe) -> Probe:
-    """Return what several summaries of one batch, loaded under one seed, have in common.
+    """Combine the summaries of several loads of one batch, with None for each field that varies.
 
-    The fields that are None in the ``earlier`` result for the same dataset stay None: a rare
-    augmentation does not show in every batch.
+    All loads must use the same seed. A field that is None in the ``earlier`` result for the same
+    dataset stays None, because a rare augmentation does not show in every batch.
     """
     checksums, floats = zip(*probes, strict=True)
     kept = [

@@ -43,7 +43,7 @@ class _Mark(NamedTuple):
 
 
 class BatchSource:
-    """One pass over an iterable of batches.
+    """Draws the batches of one pass over a script's data, and can save and restore its position.
 
     Args:
         data: The iterable.
@@ -82,7 +82,7 @@ class BatchSource:
         return examples
 
     def state(self) -> Any:
-        """Return the position after the batches drawn so far, as a tree."""
+        """Return the current position in the data, for `restore` in a joining or resumed worker."""
         return self._drawn, list(self._marks) or [self._mark()], list(self._recent), self._seeds
 
     def restore(self, tree: Any) -> None:
@@ -174,7 +174,7 @@ class BatchSource:
 
 
 def length_of(data: Any) -> int | None:
-    """Return the number of batches in a pass over the data, if the data tells it."""
+    """Return the number of batches in ``data``, or None if it is an iterator or has no length."""
     with contextlib.suppress(TypeError, NotImplementedError):
         return None if isinstance(data, Iterator) else len(data)
     return None
@@ -236,7 +236,7 @@ def open_source(
 
 
 def check_data(data: Any) -> None:
-    """Raise a `UserError` for data whose wrapper or sampler would defeat the run."""
+    """Raise `UserError` if a loader is wrapped in tqdm, or its sampler splits it among processes."""
     if any(cls.__name__ == "tqdm" for cls in type(data).__mro__):
         raise UserError("tqdm hides the data from the run: write tqdm(run.steps(loader)) instead")
     for owner, sampler in _owners(data):

@@ -206,13 +206,19 @@ class Roster:
 
     @property
     def status(self) -> str:
-        """The progress bars of the speaker or, before training, of any worker that shows one."""
+        """The progress bars to display: those of the worker whose output the user sees.
+
+        Before training has begun, they may come from any worker that has one.
+        """
         others = self.workers.values() if self._steps is None else ()
         bars = (one.report.status for one in (self._speaker, *others) if one and not one.gone)
         return next(filter(None, bars), "")
 
     def begin_attempt(self) -> None:
-        """Show the lines of the steps that a new attempt repeats, but not the script's setup again."""
+        """Note that a new attempt begins, so that the output of repeated steps is shown again.
+
+        The output of the script's set-up is not shown a second time.
+        """
         self._position = min(self._position, (0, -1))
 
     def _record_description(self, worker: ScriptWorker, new: Description, now: float) -> None:

@@ -24,7 +24,7 @@ FLOAT_TYPES = ("float32", "bfloat16", "float16")
 
 
 class Structure(NamedTuple):
-    """The form of what a loop passes to ``run.accumulate``.
+    """The pytree structure, shapes and types of the values that ``run.accumulate`` receives.
 
     Attributes:
         grads: The tree structure of the gradient.
@@ -54,7 +54,7 @@ def _unflatten(leaves: Any, arrays: list[Any], scale: Any) -> list[Any]:
 
 
 class JaxGradients:
-    """One loop over a step's microbatches; implements `nodes.frameworks.loop.Gradients`.
+    """Sums the JAX gradients of one loop over a step's microbatches; implements `Gradients`.
 
     Args:
         changes: The script's state at the start of the loop.
@@ -77,7 +77,7 @@ class JaxGradients:
         self._copying: list[tuple[Collective, int, Any]] = []
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
-        """Prepare for the body of the script's loop."""
+        """Begin a microbatch: clear its gradient, and seed the NNX random streams for it."""
         # The gradient is these leaves times the factor. Scaling all at once would take a further copy.
         self._fresh: list[Any] = []
         self._factor = 1.0
@@ -113,7 +113,11 @@ class JaxGradients:
         return _flatten(leaf, np.float32(self._factor))
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
-        """Hand on the gradient, and return the size, the auxiliary values and the changed variables."""
+        """End a microbatch, and add its gradient to ``sums``.
+
+        The result, for `apply`, has its number of examples, its auxiliary values and the NNX
+        variables that it has changed.
+        """
         changed = self._changes.take()
         for index in range(len(self.sizes)):
             sums.add(index, self._take(index) if self._fresh else None)
@@ -136,7 +140,7 @@ class JaxGradients:
             self._copying.append((collective, index, array))
 
     def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
-        """Set `result`, and update the variables."""
+        """Store the step's gradient in `result`, and merge all microbatches' changes to variables."""
         examples, auxes, changes = zip(*trees, strict=True)
         self._changes.apply(changes, examples)
         if self.structure is None:

@@ -167,7 +167,11 @@ class JaxRun(Run):
 
     @property
     def aux(self) -> Any:
-        """The mean of ``aux=`` over that loop's examples, or None if all weights were zero."""
+        """The mean of the ``aux`` values that `accumulate` got in the latest loop over a batch.
+
+        Each microbatch counts by its number of examples. The mean is None if all losses had the
+        weight 0.
+        """
         return self._result("run.aux")[1]
 
     def _result(self, what: str) -> tuple[Any, Any]:

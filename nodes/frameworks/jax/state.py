@@ -55,7 +55,7 @@ def is_mutable(value: Any) -> bool:
 
 
 class Params:
-    """Stands for the parameters in ``run.state``, so that they become the run's model file.
+    """A view of the model's parameters in ``run.state``, from which the model file is written.
 
     They are the variable ``params``, or else the attribute ``params`` of a variable such as a
     ``TrainState``. With several of those, a name starts with that of its variable.

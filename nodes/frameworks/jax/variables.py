@@ -82,7 +82,10 @@ def are_equal(values: Sequence[Any]) -> bool:
 
 
 class Changes:
-    """Remembers the leaves of the script's state, which is a dict of pytrees, and finds changes."""
+    """Detects, undoes and merges the changes that microbatches make to a JAX script's state.
+
+    The state is a dict of pytrees. Call `take` after each microbatch, and `apply` after the step.
+    """
 
     def __init__(self, state: dict[str, Any]) -> None:
         self._state = state
@@ -121,7 +124,7 @@ class Changes:
         return changed | {k: v[1] for (k, v), d in zip(arrays.items(), differ, strict=True) if d}
 
     def take(self) -> dict[str, Any]:
-        """Return what a microbatch has made of the variables, and undo its changes."""
+        """Return the new values of the variables that a microbatch has changed, and restore the old."""
         changed = self.find("RngState")
         for name, value in changed.items():
             leaf = self._leaves.get(name)

@@ -49,7 +49,10 @@ class _Result(NamedTuple):
 
 
 def compare_if_due(body: Body, examples: StepExamples, place: str) -> Iterator[Any]:
-    """Yield the probes with which the workers are compared, before a loop over microbatches.
+    """Run the admission check if there is a newcomer, or if its periodic repetition is due.
+
+    All workers iterate over this generator before a loop over microbatches. It yields the probes that
+    the script's loop must compute, and then compares the results with the oldest worker's.
 
     Raises:
         NotAdmitted: This worker does not reproduce the oldest one.

@@ -72,7 +72,8 @@ class Batch:
         sizes: The number of examples in each of the step's batches, of which there are several with
             ``run.steps(loader, accumulate=N)``.
         outputs: After a loop, what each of the step's microbatches has passed to ``run.output``.
-        counts: For each of the step's batches, the sums of the ``count`` of `microbatches`.
+        counts: For each of the step's batches, the totals of the ``count`` function that was passed
+            to `microbatches`.
     """
 
     def __init__(
@@ -105,7 +106,10 @@ class Batch:
 
     @property
     def metrics(self) -> Mapping[str, float]:
-        """The whole step's means of "loss" and of what ``run.log`` got in the latest loop."""
+        """The step's "loss" and the values of ``run.log``, averaged over all workers' microbatches.
+
+        They are available once a loop over this batch has ended, and describe the latest such loop.
+        """
         if self._metrics is None:
             raise UserError("a batch has its loss and metrics only after the loop over it")
         return self._metrics
@@ -126,7 +130,8 @@ class Batch:
 
         Args:
             place: Names the loop, such as "train.py:31".
-            count: If given, its sums are in `counts` before the first microbatch that is no probe.
+            count: Counts something in a microbatch, such as its tokens. The totals over all workers
+                are stored in `counts` after the probes, and before the first real microbatch.
         """
         run, self._metrics = self._run, None
         run._begin_microbatches(self._step)

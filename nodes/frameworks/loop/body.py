@@ -22,7 +22,9 @@ from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 
 
 class Body:
-    """The body of the script's loop over the examples of one step.
+    """Executes the body of the script's ``for x, y in batch:`` loop, for training or as a probe.
+
+    `execute` and `measure` are generators. The body runs while they yield a microbatch to the script.
 
     Attributes:
         run: The run.
@@ -42,7 +44,7 @@ class Body:
         return [part for span in spans for part in run._pieces(run.step, span, self.sizes)]
 
     def microbatch(self, part: Part, **fields: Any) -> Microbatch:
-        """Return the record in which the body reports about ``part``."""
+        """Create the `Microbatch` that will record the loss and metrics of the examples ``part``."""
         examples = part.stop - part.start
         number = min(bisect([*accumulate(self.sizes)], part.start), len(self.sizes) - 1)
         seed = self.run._seed(part.seed, self.run._passes)
@@ -52,7 +54,10 @@ class Body:
     def execute(
         self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients
     ) -> Generator[Any, None, Any]:
-        """Execute the body once, and return the result of `Gradients.stop`."""
+        """Yield the examples ``loaded`` to the script's loop, and add their gradient to ``sums``.
+
+        The generator returns the result of `Gradients.stop`.
+        """
         run = self.run
         gradients.start(microbatch, sums)
         run._microbatch = microbatch
@@ -70,7 +75,9 @@ class Body:
     def measure(
         self, part: Part, *, without_noise: bool = False, loaded: Any = None
     ) -> Generator[Any, None, Measurement]:
-        """Execute the body as a probe. Call this before the step's own microbatches.
+        """Yield a probe to the script's loop, and return the `Measurement` of its loss and gradient.
+
+        Call this before the step's own microbatches.
 
         Args:
             part: The examples, and the seed of all random numbers.

@@ -13,7 +13,11 @@ RESERVED_SHARE = 1 / 3
 
 
 class Budget:
-    """One worker's time for checks. Clocks differ, so the workers must exchange what it allows."""
+    """Limits the share of a worker's time that is spent on repeated checks.
+
+    Each worker measures its own time, so the workers must exchange the result of `allows` before they
+    begin a check together.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

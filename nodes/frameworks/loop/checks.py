@@ -51,7 +51,7 @@ class _Findings(NamedTuple):
 
 
 class LoopChecks:
-    """The checks at the start of one loop over a batch.
+    """Checks with probes that a loop over microbatches gives one result for any number of workers.
 
     Args:
         body: The loop's body.
@@ -226,7 +226,7 @@ class LoopChecks:
         return f", so each step keeps {pluralize(count, 'microbatch', 'microbatches')} from now on"
 
     def warn_once(self, messages: Mapping[str, str]) -> None:
-        """Log one warning with the ``messages`` whose keys this loop has not had yet."""
+        """Log the ``messages`` as one warning, but each key at most once for this loop."""
         if new := [key for key in messages if key not in self._known["warned"]]:
             self._known["warned"] += new
             log.warning(

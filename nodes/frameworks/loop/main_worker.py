@@ -46,7 +46,11 @@ class MainWorker:
         return self._group.is_main and not self.is_repeating
 
     def read_is_main(self) -> bool:
-        """Return `is_main` to the user's script, which will now take or skip a branch."""
+        """Return `is_main` to the user's script, and record that the script may branch on it.
+
+        A worker that gets False is assumed to skip code, so it cannot stand in for the main worker in
+        `decide`.
+        """
         self._has_skipped |= not self._group.is_main
         if self.in_setup and not self.is_repeating:
             self._has_skipped_setup |= not self._group.is_main
@@ -59,7 +63,11 @@ class MainWorker:
         self._has_skipped = self._has_skipped_setup
 
     def from_main(self, label: str, produce: Callable[[], bytes]) -> bytes:
-        """Return the result of ``produce`` in the main worker or, without one, in the oldest."""
+        """Call ``produce`` in the main worker, and return the resulting bytes in every worker.
+
+        If there is no main worker, the oldest worker calls it. All workers must call this method at
+        the same place, which ``label`` names.
+        """
         workers = self._workers
         data = workers.send(label, produce() if self.is_main else None)
         data = workers.from_oldest(label, produce) if data is None else data
@@ -67,9 +75,10 @@ class MainWorker:
         return data
 
     def decide(self, label: str, produce: Callable[[], bytes]) -> bytes:
-        """Return the result of ``produce`` in a worker that has executed the main worker's code.
+        """Like `from_main`, but for a result that may depend on the script's code under ``is_main``.
 
-        If no such worker is left, the run returns to its last checkpoint, and so repeats that code.
+        Only a worker that has not skipped that code may call ``produce``. If no such worker is left,
+        the run returns to its last checkpoint, and so repeats that code.
         """
         workers, is_informed = self._workers, not self._has_skipped
         data = workers.send(label, produce() if self.is_main and is_informed else None)
@@ -82,10 +91,12 @@ class MainWorker:
         return data
 
     def begin_phase(self, phase: dict[str, Any]) -> dict[str, Any]:
-        """At a further ``prepare``, adopt the main worker's objects, and return its ``phase``.
+        """Copy the main worker's registered objects to all workers when ``prepare`` is called again.
 
-        That worker alone may have loaded weights since the last loop, or drawn random numbers, as every
-        pass over a ``DataLoader`` does. A new model and the phase's seeds depend on those.
+        The result is the main worker's ``phase``, which is the state of the new `Run` and has its
+        seeds. Both may differ between the workers, because the main worker alone may have loaded
+        weights since the last loop, or drawn random numbers, as every pass over a ``DataLoader``
+        does.
         """
         state, label = self._state, "a further prepare()"
         own = {} if self._workers.is_alone else state.checksums()
@@ -124,7 +135,7 @@ class MainWorker:
             self.share_state(owners)
 
     def warn_if_skipped(self, where: str) -> None:
-        """Warn if this worker has become the main one only after it had skipped that one's code."""
+        """Warn if code under ``is_main`` may not have run, because the main worker has changed."""
         if self.is_main and self._has_skipped and not self._has_skipped_setup:
             log.warning(
                 f"the main worker was lost {where}, so its code under is_main may not have run there; "

@@ -33,7 +33,7 @@ SAMPLES, MIN_DISTINCT = 256, 8
 
 
 class Measurement(NamedTuple):
-    """The result of executing a loop's body once. As a plain tuple, it can be passed to ``encode``.
+    """A summary of a probe's loss and gradient, which is small enough to send to other workers.
 
     Attributes:
         loss: The loss. A sum is divided by the number of examples, and so is its gradient.
@@ -57,7 +57,7 @@ class Measurement(NamedTuple):
 
     @property
     def norm(self) -> float:
-        """About the norm of the gradient."""
+        """An estimate of the gradient's Euclidean norm, computed from its sketch."""
         return math.hypot(*self.sketch)
 
     @property
@@ -67,7 +67,7 @@ class Measurement(NamedTuple):
 
 
 class Sketch:
-    """Builds the sketch of a gradient.
+    """Compresses a gradient into a count sketch: a short vector that roughly preserves distances.
 
     Attributes:
         values: The sketch so far, float64 [BUCKETS].
@@ -89,7 +89,10 @@ class Sketch:
         self.rounding = max(self.rounding, ROUNDING[_original_type(array)])
 
     def add_rows(self, seed: int, ids: npt.NDArray[Any], rows: Floats) -> None:
-        """Add the gradient of the sparse table that ``seed`` stands for: ids [n], and rows [n, dim]."""
+        """Add a sparse table's gradient, given as ``ids`` [n] and ``rows`` [n, dim], to the sketch.
+
+        ``seed`` selects the hash functions, and must identify the table in all workers.
+        """
         columns = np.random.PCG64(seed).random_raw(rows.shape[1]) | np.uint64(1)
         hashes = (ids.astype(np.uint64).reshape(-1, 1) + np.uint64(1)) * columns
         buckets = (hashes >> np.uint64(32)).astype(np.int64) % BUCKETS
@@ -114,7 +117,10 @@ def _original_type(array: Floats) -> str:
 
 
 def combine(parts: Sequence[Measurement], whole: Measurement) -> Measurement:
-    """Return what a step would make of ``parts``, which have the examples of ``whole``."""
+    """Combine the measurements of ``parts`` with their weights, as a step combines microbatches.
+
+    The split check compares the result with ``whole``, which measures the same examples in one piece.
+    """
     total = (whole.weight if whole.is_sum else sum(part.weight for part in parts)) or 1.0
     loss = sum(part.weight * part.loss for part in parts) / total
     with np.errstate(all="ignore"):
@@ -143,5 +149,8 @@ def difference(first: Measurement, second: Measurement) -> float:
 
 
 def tolerance(*measurements: Measurement, noise: float = 0.0) -> float:
-    """Return the difference that rounding explains. ``noise`` is the difference between two repeats."""
+    """Return the largest relative difference at which measurements still count as equal.
+
+    It allows for rounding, and for ``noise``, the difference between two repeats of one probe.
+    """
     return max(NOISE_FACTOR * noise, *(one.rounding for one in measurements))

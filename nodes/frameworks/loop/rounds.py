@@ -48,7 +48,10 @@ class OuterOptimizer:
         self._settings, self.rounds, self._velocities = settings, 0, dict[str, Floats]()
 
     def update(self, name: str, change: Floats) -> Floats:
-        """Return what this round subtracts from a parameter, given its old minus its mean new value."""
+        """Advance a parameter's momentum, and return the amount to subtract from the parameter.
+
+        ``change`` is its value at the start of the round minus the workers' mean value at the end.
+        """
         rate, momentum, _ = self._settings.hyperparameters_at(self.rounds)
         velocity = self._velocities.get(name)
         if velocity is None or velocity.shape != change.shape:
@@ -88,7 +91,7 @@ class _Note(NamedTuple):
 
 
 class LocalRounds:
-    """The rounds of one `Run`.
+    """Trains a script with DiLoCo: workers take local steps, and merge their changes once a round.
 
     Attributes:
         outer: The outer optimizer.
@@ -111,7 +114,7 @@ class LocalRounds:
         return bool(self._run.step - self._first >= self._length)
 
     def open(self) -> None:
-        """Open a round, unless one is open."""
+        """Begin a round by saving a copy of the model's tensors, unless a round is in progress."""
         if self._start is None:
             tensors, read = self._run._tensors(), self._script.framework.to_numpy
             self._start = {
@@ -137,7 +140,10 @@ class LocalRounds:
                     )
 
     def begin_microbatches(self, parts: int) -> Sequence[int]:
-        """Return the microbatches that this worker computes. Its optimizer needs at least one."""
+        """Return the indices of the microbatches that this worker computes in a local step.
+
+        A worker without a share repeats another's microbatch, because its optimizer needs a gradient.
+        """
         own = self._script.group.share(parts)
         self._is_spare, self._began = not own, time.monotonic()
         merged = self._script.group.merged
@@ -159,7 +165,11 @@ class LocalRounds:
         *,
         probes: bool,
     ) -> dict[str, float]:
-        """Record a loop over ``own`` of a step's examples, and return the metrics that all share."""
+        """Record a local step's loop, in which this worker has computed ``own`` of the ``examples``.
+
+        The result has the metrics that the script sees. They are the workers' means over the last
+        round, or over the first step before that, so that all workers take the same branches.
+        """
         run, script = self._run, self._script
         self._path = run._seed(self._path, script.loops[-1].position, place, examples.checksum)
         self._work = self._work[0] + own, self._work[1] + time.monotonic() - self._began
@@ -175,7 +185,9 @@ class LocalRounds:
         return dict(known["metrics"])
 
     def synchronize(self) -> None:
-        """End the open round, if there is one. All workers must do so at the same place.
+        """End the current round, if any, by merging all workers' changes into the model.
+
+        All workers must call this method at the same place.
 
         Raises:
             UserError: The workers have taken different paths, or began the round with different values.
@@ -223,7 +235,10 @@ class LocalRounds:
             )
 
     def synchronize_quietly(self) -> None:
-        """End the round in a generator's finalizer. The next `synchronize` raises any error."""
+        """Like `synchronize`, but keep an error for its next call, instead of raising it.
+
+        Use this in a generator's finalizer, where Python would ignore the error.
+        """
         try:
             self.synchronize()
         except (ParamserverError, SystemExit) as error:

@@ -56,7 +56,7 @@ def check_sizes(microbatches: int | None, max_microbatch_size: int | None) -> No
 
 
 class Iterations(Generic[T]):
-    """A loop of the run. It has a length if its data has one, which progress bars use."""
+    """The iterable of ``run.epochs`` or ``run.steps``, with a length for progress bars if known."""
 
     def __init__(self, start: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
         self._start, self._length = start, length
@@ -69,7 +69,10 @@ class Iterations(Generic[T]):
 
 
 class IsMain:
-    """Is true in the main worker. It is not a `bool`, so a copy in a variable stays up to date."""
+    """The type of ``run.is_main``: an object that is true while this worker is the main one.
+
+    Unlike a `bool`, it stays up to date if the script keeps it in a variable.
+    """
 
     def __init__(self, script: Script) -> None:
         self._script = script
@@ -165,7 +168,10 @@ class Run(RunBase):
         return Iterations(steps, lambda: max(-(-len(data) // accumulate) - start, 0))
 
     def split(self, batch: Any) -> Batch:
-        """Return the `Batch` for examples that the script has drawn itself, the same in all workers.
+        """Turn examples that the script has drawn itself into a `Batch` of microbatches.
+
+        Call this in a loop such as ``for step in run.steps(1000):``, with the same examples in all
+        workers.
 
         ``batch`` is a tensor or a nest of tensors, which is split along the first dimension.
         """

@@ -69,18 +69,21 @@ _OTHER_LOOPS = (
 
 @runtime_checkable
 class Rehearsal(Protocol):
-    """The further methods of a `Group` under ``paramserver check``, which shortens the script."""
+    """The extra methods through which a `Group` observes and shortens a script under a check.
+
+    Only the group of a worker that ``paramserver check`` has started implements them.
+    """
 
     def begin_phase(self, state: ScriptState) -> None:
         """Note a call of ``prepare``, whose objects are registered in ``state``."""
 
     def cut(self, position: Position, first: int, over: Literal["epochs", "steps"]) -> int:
-        """Return the iteration before which a loop that begins at iteration ``first`` must end."""
+        """Return the exclusive end of a shortened loop that begins at iteration ``first``."""
 
 
 @dataclass(eq=False)
 class Loop:
-    """An open loop over epochs or steps.
+    """The progress of a script's loop over epochs or steps that has begun and not yet ended.
 
     Attributes:
         position: The loop's position, without an iteration.
@@ -152,7 +155,9 @@ class Counters:
 
 
 class Script:
-    """The state of this process's script, which all its calls of ``prepare`` share.
+    """Tracks this process's position in its script, and lets it catch up after a join or resume.
+
+    `script_of` returns the instance that all of the script's calls of ``prepare`` share.
 
     Attributes:
         workers: The workers with which this one trains.
@@ -195,7 +200,7 @@ class Script:
 
     @property
     def group(self) -> Group:
-        """The group in which this worker trains. While it catches up, it is alone."""
+        """The `Group` with which this worker trains; a `LocalGroup` while it is catching up."""
         return self.workers.group
 
     @property
@@ -205,7 +210,7 @@ class Script:
 
     @property
     def was_saved_in_loop(self) -> bool:
-        """False if the state that this worker is going to load is from before or after the loops."""
+        """False if this worker is catching up to a state that was saved outside the script's loops."""
         return self._snapshot is None or bool(self._snapshot.loop["in_loop"])
 
     @property
@@ -214,7 +219,11 @@ class Script:
         return self._position is not None
 
     def begin_setup(self) -> None:
-        """Begin a set-up ahead of ``prepare``, for a library whose scripts read ``is_main`` there."""
+        """Make ``is_main`` valid before the next ``prepare``, for scripts that read it that early.
+
+        An adapter calls this when the script creates the library's object, such as an
+        ``Accelerator``.
+        """
         if not self.has_joined:
             self._group.claim_main()
         elif len(self.loops) == 1:
@@ -228,9 +237,10 @@ class Script:
     def prepare(
         self, objects: Sequence[object], description: Description, phase: dict[str, Any]
     ) -> dict[str, Any]:
-        """Register the objects of a call of ``prepare``, and return the state of its `Run`.
+        """Register the objects of a call of ``prepare``. The first call also joins the run.
 
-        That state is the main worker's ``phase``, unless the run has passed this call before.
+        ``phase`` is the proposed initial state of the new `Run`, and the result is the state to use.
+        That is the main worker's proposal or, in a worker that is catching up, the saved state.
         """
         self.state.register(objects)
         if self.rehearsal is not None:
@@ -258,7 +268,10 @@ class Script:
         return phases[position]
 
     def preload(self) -> None:
-        """In a worker that catches up, load the objects ahead of the saved state's boundary."""
+        """Load the saved objects early, so that the code which runs while catching up can use them.
+
+        The call does nothing in a worker that is not catching up.
+        """
         if self._snapshot is not None:
             self.state.load(self._snapshot, final=False)
 
@@ -280,7 +293,11 @@ class Script:
 
     @contextlib.contextmanager
     def open_loop(self, first: int = 0) -> Iterator[Loop]:
-        """Begin a loop at iteration ``first`` or, to catch up, at the iteration to continue with."""
+        """Track a loop over epochs or steps for the duration of a block, and yield its `Loop`.
+
+        The loop starts at iteration ``first``. A worker that is catching up starts at the iteration
+        of its saved state instead, or skips the loop if the run has finished it.
+        """
         # The script may have left a loop over steps, but kept its iterator.
         while self.loops[-1].source is not None:
             self.loops.pop()
@@ -326,7 +343,11 @@ class Script:
             del marks[position]
 
     def advance(self, loop: Loop) -> None:
-        """Begin the next iteration of ``loop``, which the script must not have given up."""
+        """Move ``loop`` to its next iteration.
+
+        The method raises `UserError` if a nested loop over steps or a ``prepare`` has ended that
+        loop.
+        """
         if loop not in self.loops:
             raise UserError(
                 "a loop over run.steps() cannot contain another such loop, and no loop can contain "
@@ -347,9 +368,11 @@ class Script:
         self.generators.seed(seeds.derive(position[0] - self._phase_position[0], *position[1:]))
 
     def mark(self, position: Position, *, opens_epoch: bool = False) -> None:
-        """Remember ``run.step`` and the small parts of the state, or restore them to catch up.
+        """Record ``run.step`` and the small values of the state at ``position``, for later joiners.
 
-        A variable that was too large gets its value in the saved state instead, as the objects have.
+        In a worker that is catching up, the call restores that record instead, so the code that
+        follows sees the same values as in the other workers. A variable that was too large to record
+        is loaded from the saved state.
         """
         marks, phase = self.progress.marks, self.progress.phases[self._phase_position]
         if self._snapshot is not None:
@@ -374,7 +397,7 @@ class Script:
         return self.main.read_is_main()
 
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
-        """Return every worker's small ``value`` by the worker's name."""
+        """Send a small ``value`` to all workers, and return each worker's value by its name."""
         return self.workers.exchange(label, value)
 
     def from_main(self, label: str, value: Any) -> Any:
@@ -406,7 +429,11 @@ class Script:
         return decode(marks[position], self.framework)
 
     def barrier(self) -> None:
-        """Wait for all workers, and take the main worker's variables, or recorded ones to catch up."""
+        """Implement ``run.barrier``: wait for all workers, and take the main worker's variables.
+
+        A worker that is catching up does not wait, and restores the values that the run has recorded
+        here.
+        """
         position = (*self._next_broadcast(), 0)  # no broadcast has this position
         if not self.is_catching_up:
             self.share_state()
@@ -425,11 +452,14 @@ class Script:
 
     @property
     def has_newcomers(self) -> bool:
-        """True in all workers from the boundary at which one joins until the end of the next step."""
+        """True if a worker has joined, and has not yet completed a step with the admission check.
+
+        The value is the same in all workers.
+        """
         return not set(self.group.members) <= set(self.progress.admitted)
 
     def admit(self) -> None:
-        """Count all workers as members, after a step in which they were compared."""
+        """Confirm all newcomers. Call this after a step in which they passed the admission check."""
         self.progress.admitted = list(self.group.members)
         self.workers.joined_at = self.skipped_steps
         self.group.confirm()
@@ -444,7 +474,11 @@ class Script:
     def boundary(
         self, position: Position, place: Place = "step", *, checkpoint: bool = False
     ) -> None:
-        """Pass a place at which the state is complete. A worker that catches up may arrive here."""
+        """Pass a boundary, at which workers may join or leave, and the state may be saved.
+
+        A worker that is catching up loads its saved state if that was saved at ``position``, and
+        trains with the others from then on.
+        """
         self._position = position
         if not self.is_catching_up:
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
@@ -472,10 +506,10 @@ class Script:
         self._saved_suspects = saved["suspects"] if self.skipped_steps else {}
 
     def warn_of_lost_variables(self) -> None:
-        """Compare the unregistered variables with the checkpoint's, if the run has just been resumed.
+        """After a resume, warn of unregistered variables that differ from those at the checkpoint.
 
-        There is no member with which this worker could be compared. Call this method once the data
-        is in position, which restores a loader's generator.
+        This stands in for the admission check, which needs an older worker. Call it after restoring
+        the position in the data, because that also restores a loader's generator.
         """
         saved, self._saved_suspects = self._saved_suspects, {}
         if saved and (advice := suspects.advice(saved, suspects.fingerprints(self.state))):

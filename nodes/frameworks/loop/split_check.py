@@ -32,7 +32,7 @@ SUM_TOLERANCE = 0.1
 
 
 class Verdict(NamedTuple):
-    """The outcome of the check, what was measured, and a remedy that suits this measurement."""
+    """The result of a split check, with the finding and the advice for the message to the user."""
 
     outcome: int = PASSED
     finding: str = ""
@@ -40,7 +40,9 @@ class Verdict(NamedTuple):
 
 
 class SplitCheck:
-    """One split check in one worker. Creating it chooses and loads the examples.
+    """Checks that some examples give the same gradient in one microbatch as in two halves.
+
+    Creating the object chooses and loads the examples, and `measure` runs the check.
 
     Attributes:
         load_failure: The verdict if the batch cannot be split at all, or else None.
@@ -91,7 +93,8 @@ class SplitCheck:
 
         Args:
             noise: The difference between two repeats of a microbatch.
-            is_first: True in a loop's first check. Later, what cannot be measured changes nothing.
+            is_first: True in a loop's first check. A later check passes if it cannot measure
+                anything.
         """
         if not self._parts:
             if is_first and self._body.pieces()[0].stop < self._body.sizes[0]:

@@ -41,7 +41,10 @@ class SubtreeSum:
         self._added = [0] * arrays
 
     def add(self, index: int, array: Any) -> None:
-        """Add the next microbatch's array ``index``, float32, which may be overwritten, or None."""
+        """Add the next microbatch's gradient array ``index``, and send the sum after the last one.
+
+        ``array`` is float32, and may be overwritten. None stands for zeros.
+        """
         stack = self._stacks[index]
         added = self._added[index] = self._added[index] + 1
         is_last = added == self._microbatches
@@ -62,7 +65,7 @@ class SubtreeSum:
 
 @dataclass(slots=True)
 class Microbatch:
-    """What the body of the script's loop reports about one microbatch.
+    """The settings of one microbatch, and the losses and metrics that the script reports for it.
 
     Attributes:
         examples: The number of its examples.
@@ -137,7 +140,10 @@ class Microbatch:
         return float(self.weights[-1] > 0) if self.is_probe else self.weights[-1] / self.unit
 
     def read_weights(self) -> None:
-        """Set `weight` after the body, when waiting for the device no longer delays a backward pass.
+        """Validate the weights that the script has passed with its losses, and set `weight`.
+
+        Call this after the loop's body. Reading a weight may wait for the device, which would delay
+        the backward pass if it happened earlier.
 
         Raises:
             UserError: A weight is invalid, or two losses have different weights.
@@ -161,7 +167,10 @@ def checked_weight(weight: Any) -> float:
 
 
 class Gradients(Protocol):
-    """A framework's part in one loop over a step's microbatches.
+    """The interface through which a loop over microbatches collects a framework's gradients.
+
+    The loop calls `start` and `stop` around each microbatch, `apply` with the sum over all workers,
+    and finally `close`.
 
     Attributes:
         sizes: The number of elements of each array, in about the order in which they are finished.
@@ -172,10 +181,13 @@ class Gradients(Protocol):
     expects_overflow: bool
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
-        """Prepare for the body of the script's loop."""
+        """Begin to collect the gradient of a microbatch, just before the script computes it."""
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
-        """Complete the microbatch's arrays in ``sums``, and undo the body's effects on the model.
+        """End a microbatch: add the rest of its gradient to ``sums``, and undo its side effects.
+
+        Side effects are changes to the model, such as to its batch statistics. `apply` merges those
+        of all microbatches.
 
         Returns:
             A small tree, which `apply` receives in every worker.
@@ -197,11 +209,14 @@ class Gradients(Protocol):
         """
 
     def close(self) -> None:
-        """Release what the loop has held, however it has ended."""
+        """Free the partial sums. This is called when the loop ends, also after an error."""
 
 
 def weighted_means(records: Iterable[tuple[dict[str, float], float]]) -> dict[str, float]:
-    """Return the mean of each metric over the pairs of metrics and weight that have it."""
+    """Return each metric's weighted mean, given pairs of a dict of metrics and its weight.
+
+    A record that lacks a metric does not count for that metric's mean.
+    """
     sums: dict[str, tuple[float, float]] = {}
     for metrics, weight in records:
         add_metrics(sums, metrics, weight)
@@ -211,7 +226,10 @@ def weighted_means(records: Iterable[tuple[dict[str, float], float]]) -> dict[st
 def add_metrics(
     sums: dict[str, tuple[float, float]], means: dict[str, float], weight: float
 ) -> None:
-    """Add ``means`` with ``weight`` to each metric's pair of weighted sum and total weight."""
+    """Add the metrics ``means`` with ``weight`` to the running totals in ``sums``, in place.
+
+    ``sums`` maps each metric's name to its weighted sum and its total weight; see `means_of`.
+    """
     for name, value in means.items() if weight else ():
         total, weights = sums.get(name, (0.0, 0.0))
         sums[name] = total + value * weight, weights + weight

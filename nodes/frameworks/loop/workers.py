@@ -22,7 +22,7 @@ NEWCOMER = sys.maxsize
 
 
 def next_work(collective: Collective) -> Span | Total:
-    """Return `Collective.next`, and add the remedies to the error of workers that have diverged."""
+    """Call `Collective.next`. If the workers' scripts have diverged, add advice to the error."""
     try:
         return collective.next()
     except UserError as error:
@@ -34,12 +34,15 @@ def next_work(collective: Collective) -> Span | Total:
 
 
 def oldest(joined: Mapping[str, int]) -> str:
-    """Return the worker that has skipped the fewest steps, given each one's `Workers.joined_at`."""
+    """Return the name of the worker that joined first, given each one's `Workers.joined_at`."""
     return min(joined, key=joined.__getitem__)
 
 
 class Workers:
-    """The workers of a script, as one of them sees them. All must call a method at the same place.
+    """Exchanges values between this worker and the other workers of a script.
+
+    All workers must call the exchanging methods at the same place in the script, which ``label``
+    names.
 
     Attributes:
         group: Their group. While this worker catches up, it is alone.
@@ -56,16 +59,17 @@ class Workers:
         return len(self.group.members) == 1
 
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
-        """Return every worker's small ``value`` by the worker's name."""
+        """Send a small ``value`` to all workers, and return each worker's value by its name."""
         collective = self.group.begin(label, 1, (), encode(value, self._framework))
         while not isinstance(total := next_work(collective), Total):
             collective.finish([b""], 0)
         return {name: decode(note, self._framework) for name, note in total.workers.items()}
 
     def send(self, label: str, data: bytes | None) -> bytes | None:
-        """Return the bytes that one worker has passed, while the others have passed None.
+        """Broadcast bytes of any size from one worker, and return them in every worker.
 
-        The result is None if nobody has passed any, or if that worker has failed meanwhile.
+        The sender passes ``data``, and all others pass None. The result is None if there is no
+        sender, or if it fails during the transfer.
         """
         notes = self.exchange(label, None if data is None else (len(data), data[:PIECE_BYTES]))
         if (source := next((name for name, note in notes.items() if note), None)) is None:
@@ -79,7 +83,11 @@ class Workers:
         return b"".join(pieces)
 
     def from_oldest(self, label: str, produce: Callable[[], bytes] | None) -> bytes | None:
-        """Return the result of ``produce`` in the oldest worker that has passed one, or else None."""
+        """Call ``produce`` in the oldest worker, and return the resulting bytes in every worker.
+
+        Workers that pass None for ``produce`` are left out. If the chosen worker fails, the next
+        oldest takes over. The result is None if no worker is left to choose.
+        """
         while True:  # each further round has fewer workers
             notes = self.exchange(label, self.joined_at if produce else None)
             if not (joined := {name: note for name, note in notes.items() if note is not None}):
@@ -89,7 +97,9 @@ class Workers:
                 return data
 
     def settle(self, joined: Mapping[str, int], older: str, younger: str, reason: str) -> None:
-        """Deal with a difference between two workers, which all workers know of.
+        """Make the younger of two workers leave the run, after a check has found that they differ.
+
+        All workers call this method with the same arguments.
 
         A worker that has skipped more steps than the other may lack something that the script has not
         registered. It leaves, and the run goes on. If both have executed the same code, nothing says
@@ -105,7 +115,10 @@ class Workers:
             raise NotAdmitted(reason)
 
     def warn_of_earlier_steps(self, name: str, joined_at: int) -> None:
-        """Warn that a worker which must leave has contributed to steps, unless it is a newcomer."""
+        """Warn that the earlier gradients of a worker that has failed a check may have been wrong.
+
+        A newcomer causes no warning.
+        """
         if joined_at != NEWCOMER:
             log.warning(
                 f"{name} no longer computes what the other workers do, and leaves the run. Its part of "

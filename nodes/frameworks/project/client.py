@@ -45,7 +45,11 @@ class ProjectClient:
         return await asyncio.to_thread(ProjectManifest.decode, text)
 
     async def begin_term(self, term: Term) -> FileChanges:
-        """Fence the earlier main workers, and return what they have returned; may raise `Fenced`."""
+        """Announce this worker as the main one, and return the files that its predecessors wrote.
+
+        From then on, the driver refuses files from those workers. The method raises `Fenced` if there
+        already is a newer main worker.
+        """
         return await asyncio.to_thread(FileChanges.decode, await self._fetch_list(term))
 
     async def _fetch_list(self, term: Term | None) -> bytes:
@@ -59,7 +63,10 @@ class ProjectClient:
     async def download(
         self, sizes: Mapping[str, int], keep: Callable[[memoryview], object]
     ) -> None:
-        """Fetch and verify blobs, given as sizes by digest, and ``keep`` each on another thread."""
+        """Download and verify blobs, and call ``keep`` with each one's content on another thread.
+
+        ``sizes`` has the size in bytes of each wanted blob, by digest.
+        """
 
         def unpack(batch: list[Blob], body: memoryview) -> None:
             for content in split_batch(batch, body):

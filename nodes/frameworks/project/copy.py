@@ -47,7 +47,10 @@ def complete_snapshot(
 
 
 class WorkingCopy:
-    """This host's copy for the run with the random ``token``. Its methods block.
+    """The directory into which a host extracts the project snapshot, and where its scripts run.
+
+    The run's workers on that host share it, and find it by the run's random ``token``. The methods
+    block.
 
     Attributes:
         cache: The cache that holds it.
@@ -63,7 +66,7 @@ class WorkingCopy:
         self._root = str(self.folder / "files")
 
     def locate(self, path: str) -> str:
-        """Return where the copy has the driver's absolute ``path``."""
+        """Translate an absolute ``path`` on the driver's machine to its path in the working copy."""
         return self._root + path
 
     def with_driver_paths(self, text: str) -> str:
@@ -71,7 +74,10 @@ class WorkingCopy:
         return text.replace(f"{self._root}/", "/")
 
     def translate(self, argument: str, manifest: ProjectManifest) -> str:
-        """Return a script's argument, in which an absolute path into the project leads to the copy."""
+        """Rewrite a script's argument that is an absolute path in the project, to point into the copy.
+
+        Any other argument is returned unchanged.
+        """
         path = path_in(argument)
         if not os.path.isabs(path) or path not in manifest.arguments:
             return argument

@@ -52,10 +52,11 @@ class _Record(Document):
 
 
 def returned_earlier(output: Path) -> dict[str, Stamp]:
-    """Return the files that the run in the directory ``output`` has returned, if they are unchanged.
+    """Return the unchanged files that a run's main worker has sent back to the user's project.
 
-    A run's directory may come from someone else, who must not choose which files are sent. That person
-    cannot know their stamps.
+    A resumed run adds them to its project snapshot. Their list is in the run's directory ``output``,
+    which may come from someone else. A file counts only if its size and modification time match the
+    list, so a forged list cannot make the driver send arbitrary files.
     """
     try:
         paths = _Record.decode((output / RETURNED_FILE).read_bytes()).paths
@@ -66,7 +67,9 @@ def returned_earlier(output: Path) -> dict[str, Stamp]:
 
 
 class Destination:
-    """The user's project, as the place to which files are returned. Its methods block.
+    """Writes the files that the main worker sends back into the user's project. Its methods block.
+
+    A file that could destroy the user's work or plant code is *diverted* to the run's directory.
 
     Args:
         manifest: The project's snapshot.

@@ -67,12 +67,12 @@ class FileVersion(NamedTuple):
 
     @property
     def stamp(self) -> Stamp:
-        """The stamp of the file, which its working copies get too."""
+        """The file's size and modification time, which it also has when it is extracted."""
         return Stamp(self.size, self.modified_ns)
 
 
 def blob_sizes(files: Iterable[FileVersion | None]) -> dict[str, int]:
-    """Return the bytes of each blob of some files, by digest."""
+    """Return the size in bytes of each blob of some files, by digest."""
     return {
         digest: min(BLOB_BYTES, file.size - index * BLOB_BYTES)
         for file in files
@@ -82,7 +82,10 @@ def blob_sizes(files: Iterable[FileVersion | None]) -> dict[str, int]:
 
 
 class Document(BaseModel):
-    """A JSON document. The standard library encodes it, because a file's name need not be UTF-8."""
+    """The base class of the file lists that a driver and its workers exchange as JSON.
+
+    The standard library encodes them instead of pydantic, because a file's name need not be UTF-8.
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -102,7 +105,7 @@ class Document(BaseModel):
 
 
 class ProjectManifest(Document):
-    """The snapshot of a project.
+    """Lists the files and directories of a project snapshot.
 
     Attributes:
         root: The project's directory.
@@ -138,7 +141,7 @@ class ProjectManifest(Document):
 
 
 class FileChanges(Document):
-    """What a main worker has written.
+    """The files that a main worker has written or deleted in its working copy.
 
     Attributes:
         files: The new version of each file, or None if it was deleted.

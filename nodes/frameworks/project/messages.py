@@ -17,7 +17,10 @@ Stage = Literal["running", "ended", "exited"]
 
 
 class Term(NamedTuple):
-    """The fencing token of a main ``worker``: the ``generation`` of a plan that gives it the role."""
+    """Identifies one period in which ``worker`` is the main worker, to fence its predecessors.
+
+    ``generation`` is that of the scheduler's plan that gave it the role.
+    """
 
     worker: Name
     attempt: Count
@@ -26,7 +29,10 @@ class Term(NamedTuple):
 
 @message(167)
 class FileList:
-    """Reply to `ListProject`: the size and the blobs of a document, or ``pending`` to ask again."""
+    """Reply to `ListProject`: the size of the requested list, and the blobs to download for it.
+
+    If ``pending`` is set, the list is not ready, and the worker must ask again.
+    """
 
     size: Annotated[int, Field(ge=0, le=MAX_DOCUMENT_BYTES)]
     blobs: list[BlobDigest]
@@ -35,7 +41,10 @@ class FileList:
 
 @message(166)
 class ListProject(RequestMessage[FileList]):
-    """Ask for the `ProjectManifest`, or begin a ``term`` and ask for all `FileChanges` before it."""
+    """Ask the driver for the `ProjectManifest`, or for the files of earlier main workers.
+
+    A new main worker sets ``term``. That fences its predecessors, and asks for their `FileChanges`.
+    """
 
     term: Term | None = None
 
@@ -55,7 +64,10 @@ class FileReceipt:
 
 @message(168)
 class ReturnFiles(RequestMessage[FileReceipt]):
-    """Apply the `FileChanges` in the body. ``sequence`` numbers those of one process, from 1."""
+    """Ask the driver to write the main worker's `FileChanges`, in the body, to the user's project.
+
+    ``sequence`` counts these requests within one process, from 1.
+    """
 
     term: Term
     sequence: Count

@@ -44,16 +44,19 @@ _UNKNOWN = Stamp(-1, 0)
 
 
 class Baseline(Document):
-    """The ``stamps`` of the files that the main worker of a ``term`` need not return."""
+    """The sizes and modification times against which a main worker detects changed files.
+
+    A file that still matches its entry in ``stamps`` need not be sent to the driver.
+    """
 
     term: Term
     stamps: dict[str, Stamp]
 
 
 class Outputs:
-    """The files of one term of a main worker.
+    """Finds the files that the main worker's script writes, and sends them to the driver.
 
-    Its methods raise `Fenced` once there is a newer term, and `NotReady` if a disk is full.
+    Its methods raise `Fenced` once another worker is the main one, and `NotReady` if a disk is full.
     """
 
     def __init__(self, copy: WorkingCopy, client: ProjectClient, baseline: Baseline) -> None:
@@ -70,7 +73,7 @@ class Outputs:
         self._uploading = asyncio.Lock()
 
     async def take_over(self, manifest: ProjectManifest, own_since_ns: int) -> None:
-        """Begin the term, and put the files that were returned so far into the working copy.
+        """Start as the main worker, and download the predecessors' files into the working copy.
 
         Args:
             manifest: The snapshot from which the copy was made.
@@ -122,7 +125,10 @@ class Outputs:
         self._store.keep_only(())
 
     def capture(self) -> None:
-        """Keep the changed files that nobody is writing, for the next `upload`. This method blocks."""
+        """Copy the changed files for the next `upload`, except those that are open for writing.
+
+        This method blocks.
+        """
         with self._capturing, self._copy.cache.writing():
             started = time.thread_time()
             found = self._copy.scan()
@@ -164,7 +170,7 @@ class Outputs:
             return FileChanges(files=self._captured, unfinished=sorted(self._unfinished))
 
     async def sweep_periodically(self) -> None:
-        """Return new files until this task is cancelled, or the term is over."""
+        """Upload changed files regularly, until cancelled or until another worker is the main one."""
         while True:
             await asyncio.sleep(self._interval)
             try:
@@ -176,13 +182,16 @@ class Outputs:
                 log.debug("could not return the script's files: %s", error)
 
     def baseline(self) -> Baseline:
-        """Return the baseline with which another process continues this term. This method blocks."""
+        """Return the `Baseline` with which the parent process uploads the remaining files.
+
+        This method blocks.
+        """
         with self._capturing:
             stamps = self._stamps | dict.fromkeys(self._captured, _UNKNOWN)
         return Baseline.model_construct(term=self._term, stamps=stamps)
 
     async def finish(self, patience: float) -> bool:
-        """Return the last files after the script's process has exited; False if some are left.
+        """Upload the last files after the script's process has exited; return False if any are left.
 
         Its children and the host's other workers get ``patience`` seconds to close their files.
         """

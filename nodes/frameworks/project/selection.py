@@ -74,7 +74,7 @@ def is_run_directory(directory: str | Path) -> bool:
 
 
 def holds_private_key(path: str, size: int) -> bool:
-    """Return True if a file of ``size`` bytes is a private key, or has one, as a service account's."""
+    """Return True if a small file contains a private key, as a service account's credentials do."""
     return size <= MAX_KEY_BYTES and _PRIVATE_KEY.search(Path(path).read_bytes()) is not None
 
 

@@ -45,7 +45,9 @@ NOTICE_INTERVAL = 10.0
 
 
 class ProjectService:
-    """Serves one run. Create it on the event loop, and `close` it there.
+    """The driver's RPC service that serves the project snapshot, and receives the script's files.
+
+    Create it on the event loop, and `close` it there.
 
     Args:
         snapshot: The project's snapshot.

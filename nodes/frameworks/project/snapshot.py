@@ -39,14 +39,17 @@ TIMESTAMP_TICK = 0.02
 
 
 def wait_for_tick(times_ns: Iterable[int]) -> None:
-    """Wait until a write would change the modification time of each file that has one of these."""
+    """Sleep until the file system's clock has advanced, so that any later write can be detected.
+
+    ``times_ns`` are modification times of files, from which the clock's resolution is guessed.
+    """
     # Some file systems, such as Lustre, record only whole seconds.
     is_coarse = any(one % 1_000_000_000 == 0 for one in times_ns)
     time.sleep(TIMESTAMP_TICK + (1.0 if is_coarse else 0.0))
 
 
 class ByteProgress:
-    """Passes a line about a slow ``activity`` on ``total`` bytes to ``show``, now and then."""
+    """A callback that counts processed bytes, and periodically passes a progress line to ``show``."""
 
     def __init__(self, activity: str, total: int, show: Callable[[str], object]) -> None:
         self._activity, self._total, self._show = activity, total, show

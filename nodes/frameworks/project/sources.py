@@ -29,7 +29,10 @@ def compile_source(source: bytes, path: str) -> CodeType:
 
 
 class SnapshotSources:
-    """The Python files of a snapshot whose blobs are all in this machine's cache."""
+    """Lets a worker import modules from the project snapshot, so that later edits have no effect.
+
+    All blobs of the snapshot must be in this machine's cache.
+    """
 
     def __init__(self, snapshot: ProjectSnapshot) -> None:
         self._snapshot = snapshot

@@ -66,7 +66,7 @@ class BlobStore:
             return False
 
     def adopt(self, other: BlobStore, sizes: Mapping[str, int]) -> None:
-        """Take the missing ones of some blobs from another store, as far as that has them."""
+        """Link or copy the blobs in ``sizes`` that this store lacks from ``other``, if it has them."""
         for digest in self.missing(sizes):
             try:
                 os.link(other._path(digest), self._path(digest))
@@ -94,18 +94,21 @@ class BlobStore:
         raise BlobUnavailable(f"blob {digest:.12} in {self.directory} is missing or damaged")
 
     def keep_only(self, digests: Container[str]) -> None:
-        """Delete all other blobs."""
+        """Delete every blob whose digest is not in ``digests``."""
         for name in os.listdir(self.directory):
             if name not in digests and not name.startswith(PARTIAL_PREFIX):
                 os.unlink(self._path(name))
 
     def add_bytes(self, content: bytes) -> FileVersion:
-        """Store content of any size."""
+        """Store ``content`` as one or more blobs, and return the `FileVersion` that lists them."""
         starts = range(0, len(content), BLOB_BYTES)
         return FileVersion(len(content), [self.add(content[at : at + BLOB_BYTES]) for at in starts])
 
     def add_file(self, path: str, stamp: Stamp) -> FileVersion | None:
-        """Store a file, and return its version; None if it no longer has ``stamp`` afterward."""
+        """Store a file as blobs, and return its `FileVersion`, or None if it has changed meanwhile.
+
+        ``stamp`` has the size and the modification time that the file must still have after reading.
+        """
         with open(path, "rb") as file:
             blobs = [self.add(file.read(BLOB_BYTES)) for _ in range(0, stamp.size, BLOB_BYTES)]
             status = os.fstat(file.fileno())
@@ -116,12 +119,20 @@ class BlobStore:
         )
 
     def extract(self, version: FileVersion, path: str) -> None:
-        """Write a file of a working copy. It is no link, so a script cannot change the blobs."""
+        """Assemble a file from its blobs at ``path`` in a working copy.
+
+        The content is copied and not linked, so a script that writes to the file cannot change the
+        blobs.
+        """
         with self._extracting(version, path, 0o777 if version.is_executable else 0o666) as file:
             os.utime(file.fileno(), ns=(version.modified_ns, version.modified_ns))
 
     def export(self, version: FileVersion, path: str, before_rename: Callable[[], None]) -> None:
-        """Write a file for the user, durably and not executable, unless ``before_rename`` raises."""
+        """Assemble a file from its blobs at ``path`` on the user's disk, atomically and durably.
+
+        The file is never executable. ``before_rename`` is called just before the file replaces
+        ``path``, and may raise an error to prevent that.
+        """
         with self._extracting(version, path, 0o666) as file:
             with contextlib.suppress(OSError):  # a private file that is replaced stays private
                 os.fchmod(file.fileno(), os.stat(path).st_mode & 0o666)

@@ -86,7 +86,10 @@ class Framework:
         return tensor.copy("K") if isinstance(tensor, np.ndarray) else tensor
 
     def alias(self, tensor: Any, layout: Layout) -> Any:
-        """Return a tensor that shares the memory of a loaded one, but may not be trainable."""
+        """Return a tensor that shares the memory of ``tensor``, for state that had two views of it.
+
+        ``layout`` says whether the result is trainable.
+        """
         return tensor
 
     def label(self, value: Any) -> str:
@@ -129,7 +132,11 @@ class Framework:
         return into
 
     def extend(self, kind: str, tree: Any, into: Any) -> None:
-        """Before the final `restore`, give an object the parts that the skipped code has added."""
+        """Add the parts that the saved ``tree`` has and the object ``into`` lacks, before `restore`.
+
+        A joining worker has skipped the code that added them, such as an optimizer's
+        ``add_param_group``.
+        """
 
     def begin_loop(self) -> None:
         """Note that the script's set-up has ended, and an outermost loop begins."""
@@ -171,7 +178,7 @@ class Seeds(NamedTuple):
     framework: int
 
     def derive(self, *keys: int) -> Seeds:
-        """Return independent seeds for a position."""
+        """Return new seeds that hash these seeds with ``keys``, such as a loop's position."""
         data = repr(keys).encode()
         return Seeds(*(xxhash.xxh3_64_intdigest(data, seed) >> 1 for seed in self))
 
@@ -183,7 +190,7 @@ class Generators:
         self._framework = framework
 
     def get(self) -> Any:
-        """Return their state as a tree."""
+        """Return the state of all global generators, for `set`."""
         numpy = np.random.get_state(legacy=False)
         return random.getstate(), numpy, self._framework.get_generators()
 
@@ -194,7 +201,7 @@ class Generators:
         self._framework.set_generators(tree[2])
 
     def seed(self, seed: int | Seeds, own: Sequence[Any] = ()) -> None:
-        """Seed them and the script's ``own`` generators with numbers of at most 63 bits."""
+        """Seed the global generators and the script's ``own`` ones. A seed has at most 63 bits."""
         seeds = seed if isinstance(seed, Seeds) else Seeds(seed, seed, seed)
         random.seed(seeds.python)
         np.random.seed(seeds.numpy % (1 << 32))
@@ -207,7 +214,7 @@ class Generators:
 
     @contextlib.contextmanager
     def seeded(self, seed: int | Seeds, own: Sequence[Any] = ()) -> Iterator[None]:
-        """Seed them and the script's ``own`` generators for a block, and restore them afterward."""
+        """Seed the global and the script's ``own`` generators for a block, and then restore them."""
         before, states = self.get(), [self._framework.capture(one) for one in own]
         self.seed(seed, own)
         try:
@@ -219,7 +226,10 @@ class Generators:
                 self._framework.restore(*state, one)
 
     def new_seeds(self) -> Seeds:
-        """Return a hash of each one's state. It omits accelerators, which not every worker has."""
+        """Derive `Seeds` from the global generators' current states, without advancing them.
+
+        The generators of accelerators are left out, because not every worker has one.
+        """
         python, numpy, own = self.get()
         states = (
             b"%d" % hash(python[1]),

@@ -27,11 +27,14 @@ class CopyLocation:
     _has_warned: bool = False
 
     def strip(self, text: str) -> str:
-        """Return a string as a worker in the user's own directory would have it."""
+        """Remove the working copy's root from paths in ``text``, so that all hosts agree on them."""
         return text.replace(self.root, "")
 
     def warn_if_bypassed(self, text: str) -> None:
-        """Warn once about a loaded path into the original project, as after a run that was local."""
+        """Warn once if a loaded string is a path in the original project, outside the working copy.
+
+        That happens when a run that has worked in place is resumed on other hosts.
+        """
         if self.root and not self._has_warned and text.startswith(self.project + "/"):
             self._has_warned = True
             log.warning(

@@ -79,7 +79,7 @@ class Snapshot:
 
     @property
     def loop(self) -> Any:
-        """The tree that the loop passed to `ScriptState.save`."""
+        """The script's position and counters, as they were passed to `ScriptState.save`."""
         return decode(self.tree["loop"], self._framework)
 
 
@@ -157,7 +157,7 @@ class ScriptState:
         return next((one for one in self._plain.values() if one.owner is value), Attributes(value))
 
     def end_setup(self) -> None:
-        """Note the values and hooks of the script's set-up, since an outermost loop begins."""
+        """Record the initial values and hooks before an outermost loop, to detect later changes."""
         self.framework.begin_loop()
         for attributes in self._plain.values():
             attributes.end_setup(self.framework, self._registered_ids())
@@ -187,10 +187,11 @@ class ScriptState:
     # The state file
 
     def save(self, path: Path, loop: Any, loop_ids: Mapping[str, int] = {}) -> None:
-        """Write the state and the loop's own tree to a file.
+        """Write the registered state to a file, with ``loop``, the script's position and counters.
 
-        ``loop_ids`` are the `variable_ids` at the start of the innermost loop. What has not been
-        rebound since is loaded in place, because the opening code may have put it into a data set.
+        ``loop_ids`` are the `variable_ids` at the start of the innermost loop. A variable that has
+        not been rebound since then will be loaded in place, because a dataset that the script has
+        built at the start of the epoch may refer to it.
 
         Raises:
             UserError: An object or ``run.state`` has come to hold something that cannot be saved.
@@ -237,7 +238,8 @@ class ScriptState:
         Args:
             snapshot: The state of another worker, or of a checkpoint.
             final: True at the boundary where the snapshot was saved. Before that, this method loads
-                only the objects that exist and fit. A variable may control the way to the boundary.
+                only the objects that exist and fit. It leaves the variables alone, because they may
+                decide whether the script reaches the boundary.
 
         Raises:
             UserError: At the boundary, this worker's objects do not match the snapshot's.
@@ -267,7 +269,7 @@ class ScriptState:
             Generators(self.framework).set(decode(tree["generators"], self.framework))
 
     def load_variables(self, snapshot: Snapshot, names: Collection[str]) -> None:
-        """Load those of the named variables that fit, on the way to a snapshot's boundary."""
+        """Load the variables ``names`` early, while catching up. Those that cannot be are skipped."""
         unpacker = self._unpacker(snapshot, self.tensor_addresses())
         for name, node, in_place in snapshot.tree["variables"]:
             if name in names:
@@ -381,7 +383,7 @@ class ScriptState:
         return packed, [name for name in values if name not in chosen]
 
     def load_values(self, packed: bytes, *, strict: bool = True) -> None:
-        """Adopt the result of `pack_values`.
+        """Load the objects and variables that `pack_values` has serialized.
 
         Raises:
             UserError: ``strict`` is set, and an object or an entry of ``run.state`` cannot be loaded.

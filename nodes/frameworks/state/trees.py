@@ -98,7 +98,7 @@ def _find(name: str) -> Any:
 
 
 class Packer:
-    """Turns trees into nodes.
+    """Converts nested Python values (trees) to plain data (nodes) that MessagePack can store.
 
     Args:
         framework: Converts the tensors and objects.
@@ -120,7 +120,7 @@ class Packer:
         self._seen: dict[Hashable, tuple[int, object]] = {}  # keeps each address from being reused
 
     def pack(self, tree: Any, name: str) -> Any:
-        """Return a tree's node, or raise a `UserError` that names the part that cannot be saved."""
+        """Convert a value to plain data, or raise a `UserError` that names what cannot be saved."""
         try:
             return self._pack(tree, name)
         except RecursionError:
@@ -196,11 +196,12 @@ def _inline(stored: bytes, *_: object) -> Bytes:
 
 
 class Unpacker:
-    """Turns nodes into trees.
+    """Rebuilds Python values from the plain data of a `Packer`, in place where possible.
 
     Each existing object is filled with at most one saved object. For example, a script may start with
     ``average = model.state_dict()`` and later replace its entries. In a joining worker the entries
-    still are the model's tensors. Those are taken by then, so the average gets new ones.
+    still are the model's tensors. Those have already been filled with the model's weights, so the
+    average gets new tensors.
 
     Args:
         framework: Converts the tensors and objects.
@@ -227,7 +228,7 @@ class Unpacker:
         self._overwrite = self.is_final = True
 
     def unpack(self, node: Any, into: Any, name: str, *, overwrite: bool | None = None) -> Any:
-        """Return a node's tree, reusing the parts of ``into`` that have the right type and shape.
+        """Rebuild a packed value, reusing the parts of ``into`` that have the right type and shape.
 
         With ``overwrite=False``, only objects, records and empty containers are reused. That is for a
         variable that the script has rebound, whose old value may be a part of the data set.
@@ -390,7 +391,9 @@ def _missing(name: str, cls: str) -> UserError:
 
 
 def encode(tree: Any, framework: Framework, name: str = "the value") -> bytes:
-    """Serialize a small tree. Equal trees with equally ordered keys give equal bytes.
+    """Serialize a small nested value, which may contain tensors, to bytes without pickle.
+
+    Equal values with equally ordered keys give equal bytes.
 
     Raises:
         UserError: A part cannot be saved. The message calls the tree ``name``.

@@ -82,7 +82,7 @@ class Attributes:
         self._changed: set[str] = set()
 
     def end_setup(self, framework: Framework, registered: Collection[int]) -> None:
-        """Remember the present values, unless an earlier loop has done so; see `changed`."""
+        """When the first loop begins, record the attributes' values, with which `changed` compares."""
         if self._initial is not None:
             return
         self._initial = {}
@@ -99,16 +99,18 @@ class Attributes:
             self._initial_scalars[name] = value
 
     def watch_large(self, framework: Framework, saved: Collection[Hashable]) -> None:
-        """Sample the attributes that were too large to hash, except for the tensors that are ``saved``.
+        """Record samples of the floats in attributes that are too large to hash, for `changed`.
 
-        An average of the weights then becomes state, but a data set that shuffles its indices does not.
+        This detects changes to an average of the weights, but ignores a dataset that only shuffles
+        its indices. Tensors whose addresses are in ``saved`` are skipped, because they are saved
+        anyway.
         """
         for name, (_, content) in (self._initial or {}).items():
             if content is None and name not in self._samples:
                 self._samples[name] = _sample_floats(vars(self.owner).get(name), framework, saved)
 
     def changed(self, framework: Framework, registered: Collection[int]) -> list[str]:
-        """Return the names of the attributes that are state.
+        """Return the names of the attributes that must be saved: those changed since `end_setup`.
 
         Args:
             framework: Converts the values.
@@ -134,10 +136,11 @@ class Attributes:
         self._changed.add(name)
 
     def reset_scalars(self, keep: Collection[str]) -> None:
-        """Give the numbers and strings their values of the set-up, except for those in ``keep``.
+        """Reset the numbers and strings to their values at `end_setup`, except for those in ``keep``.
 
-        For example, each epoch opens with ``self.is_first = True``, which its first step takes back.
-        The saved state then lacks that attribute, but a joining worker has changed it.
+        Call this when loading a saved state, which omits unchanged attributes. For example, each
+        epoch sets ``self.is_first = True``, and its first step resets that. The saved state lacks the
+        attribute, so a worker that joins within the epoch would otherwise keep True.
         """
         for name, value in self._initial_scalars.items():
             if name not in keep:
@@ -166,7 +169,7 @@ def _is_loader(value: Any) -> bool:
 
 
 def hash_sample(tensor: Any, framework: Framework) -> int:
-    """Hash evenly spaced elements. Slicing, unlike flattening, never copies the whole tensor."""
+    """Return a hash of evenly spaced elements of a tensor, without copying the whole tensor."""
     for axis in range(tensor.ndim):
         if (stride := math.prod(tensor.shape) // MAX_SAMPLES) > 1:
             tensor = tensor[(*[slice(None)] * axis, slice(None, None, stride))]

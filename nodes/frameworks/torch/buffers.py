@@ -55,7 +55,11 @@ def _differs(known: _Known) -> Any:
 
 
 class Buffers:
-    """The persistent buffers of some modules, which are given by name."""
+    """Merges the changes that microbatches make to modules' buffers, such as batch statistics.
+
+    Call `begin` before a loop over microbatches, `take_changes` after each microbatch, and `apply`
+    after the loop.
+    """
 
     def __init__(self, modules: dict[str, Any]) -> None:
         self._norms = [m for m in modules.values() if is_normalization(m) and m.track_running_stats]
@@ -112,7 +116,7 @@ class Buffers:
         return tensor is not None and tensor._version != known.version
 
     def take_changes(self) -> Any:
-        """Return what a microbatch has made of the buffers, as a tree, and undo its changes."""
+        """Return the buffers' values after a microbatch, for `apply`, and restore those at `begin`."""
         statistics, changed = self._gather(), {}
         self._scatter(self._before)
         for key in self._changed():

@@ -29,7 +29,7 @@ _ZERO = torch.zeros((), device="cpu")
 
 
 class TorchGradients:
-    """One loop over a step's microbatches; implements `nodes.frameworks.loop.Gradients`.
+    """Sums the PyTorch gradients of one loop over a step's microbatches; implements `Gradients`.
 
     Args:
         names: The name of each registered parameter, frozen or not, in the order of the forward pass.
@@ -63,7 +63,7 @@ class TorchGradients:
         return [(parameter.requires_grad, parameter._version) for parameter in self._names]
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
-        """Prepare for the body of the script's loop."""
+        """Begin to collect the gradient of a microbatch, just before the script computes it."""
         self._microbatch, self._sums = microbatch, sums
         self._fresh: list[Any] = [None] * len(self.sizes)
         self._kinds = bytearray(len(self.sizes))
@@ -123,7 +123,11 @@ class TorchGradients:
                 )
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
-        """Hand on the remaining gradients, and return their kinds and the changes of the buffers."""
+        """End a microbatch, and add the rest of its gradient to ``sums``.
+
+        The result, for `apply`, says which parameters got a gradient of which kind, and how the
+        buffers have changed.
+        """
         self._check_untouched()
         if (flags := self._read_flags()) != self._flags:
             changed = zip(self._names.values(), flags, self._flags, strict=True)

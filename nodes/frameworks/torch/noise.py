@@ -26,7 +26,11 @@ MAX_CONSTANT_DRAWS = 10_000
 
 @contextlib.contextmanager
 def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
-    """Remove the noise from a block, and note in ``probe`` what else can explain a difference."""
+    """Make PyTorch's random numbers constant in a block, and BatchNorm use running statistics.
+
+    An example's result then does not depend on the rest of its batch, as the split check requires.
+    Remaining causes of differences, such as low precision, are recorded in ``probe``.
+    """
     modes: list[bool] = []
 
     def use_running_statistics(module: Any, *_: object) -> None:
@@ -83,7 +87,7 @@ class _ConstantNoise(TorchDispatchMode):
 
 
 def rounding_of(dtype: Any) -> float:
-    """Return a type's entry in `ROUNDING`, or 0 if it has none."""
+    """Return the relative difference that checks attribute to rounding in ``dtype``; 0 if unknown."""
     return ROUNDING.get(str(dtype).removeprefix("torch."), 0.0)
 
 

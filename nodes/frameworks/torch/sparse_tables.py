@@ -104,7 +104,7 @@ class SparseTables:
     # Reading
 
     def push(self) -> int:
-        """Bring the table up to date with the script, and return the table's step."""
+        """Push the row gradients of all finished steps to the shards, and return the table's step."""
         steps: int = self._script.progress.steps
         if self._table_step is None:  # a worker saves its state only after this method
             self._table_step = steps
@@ -148,7 +148,11 @@ class SparseTables:
     # A loop over microbatches
 
     def begin(self) -> None:
-        """Prepare for a loop over microbatches, or raise `UserError` if a gradient cannot be kept."""
+        """Push earlier row gradients before a loop over microbatches, and drop any that were cleared.
+
+        The method raises `UserError` if an unapplied gradient is from an earlier step, or was
+        modified.
+        """
         self.push()
         for name, pending in list(self._pending.items()):
             grad = self._modules[name].anchor.grad
@@ -158,7 +162,7 @@ class SparseTables:
                 raise _left_over(name)
 
     def start(self) -> None:
-        """Prepare for the body of the script's loop."""
+        """Begin to collect a microbatch's row gradients, just before the script computes it."""
         self._microbatch, StoredRows.in_loop = {}, True
 
     @contextlib.contextmanager
@@ -176,7 +180,11 @@ class SparseTables:
         return {name: _concatenate(own) for name, own in calls.items()}
 
     def apply(self, trees: Sequence[Mapping[str, Any]], scale: float, scaler: Any) -> None:
-        """Add up the results of `stop`, once each anchor has its ``.grad``. ``scaler`` may be None."""
+        """Sum the row gradients that `stop` returned for all microbatches, and keep them for `release`.
+
+        Call this after the dense gradients were applied, so that each `RowModule.anchor` has a
+        ``.grad``. ``scaler`` is the script's GradScaler, or None.
+        """
         step = self._script.progress.steps
         for name, module in self._modules.items():
             if not (parts := [tree[name] for tree in trees if name in tree]):
@@ -208,7 +216,7 @@ class SparseTables:
         return [name for name in self._pending if self._modules[name].anchor in own]
 
     def release(self, optimizer: Any) -> None:
-        """Let the rows whose anchors are in ``optimizer`` take the step that it has just taken."""
+        """After ``optimizer.step()``, queue the row gradients of its embedding modules for `push`."""
         step = self._script.progress.steps
         for name in self._pending_in(optimizer):
             pending = self._pending.pop(name)
@@ -230,7 +238,10 @@ class SparseTables:
 
 
 class GradientsWithRows(TorchGradients):
-    """Collects the gradients of the rows as well. ``scaler`` is the enabled GradScaler, or None."""
+    """A `TorchGradients` that also collects the row gradients of embedding modules.
+
+    ``scaler`` is the enabled GradScaler, or None.
+    """
 
     def __init__(
         self,

@@ -38,7 +38,9 @@ WAKE_SIZE = 1 << 16
 
 
 class ClusterGroup:
-    """Implements `nodes.frameworks.group.Group`, and `Collective` for the collective that is open.
+    """The `Group` of a worker in a cluster, which forwards the script's calls to the peer's thread.
+
+    It also implements `Collective`, for the collective that is in progress.
 
     Args:
         worker: The worker's peer, which has found its driver.
@@ -99,7 +101,7 @@ class ClusterGroup:
 
     @property
     def step(self) -> int:
-        """The number of steps that the script has taken, or `SETUP` on its way to the run's state."""
+        """The number of steps that the script has taken, or `SETUP` until it has caught up."""
         return self._output.step
 
     def share(self, parts: int) -> Sequence[int]:

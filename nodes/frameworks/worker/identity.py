@@ -66,7 +66,10 @@ class UserCode:
         return Identity(modules=modules, arguments=arguments, versions=versions)
 
     def describe_edit(self) -> str | None:
-        """Name a file that has changed since `identify`, so that a new process would be refused."""
+        """Return a message that names a file which has changed since `identify`, or None if none has.
+
+        After such an edit, the driver would turn this worker away if it restarted.
+        """
         for file, digest in self._files.items():
             if _hash_file(file, self._read) != digest.hash:
                 return f"{digest.label} has changed since the run started"

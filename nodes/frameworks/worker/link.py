@@ -148,7 +148,7 @@ class WorkerFiles:
     """Names a worker's state files, which are in the driver's folder if this machine can see that.
 
     Attributes:
-        shared: True if it can.
+        shared: True if this machine shares that folder with the driver.
         lock: The lock file that the run's workers on this machine share.
         fetched_step: The step of the state that was fetched last.
     """
@@ -175,10 +175,11 @@ class WorkerFiles:
 
 @dataclass(frozen=True, slots=True)
 class DriverStore:
-    """The `StateStore` of the attempt ``spec``; see `nodes.frameworks.driver.states`.
+    """Uploads and downloads a script's state files through the driver; implements `StateStore`.
 
-    ``return_outputs`` returns once the driver has the files that the script wrote before its last
-    state. A run that resumes from that state would not write them again.
+    ``spec`` identifies the attempt. Before it publishes a checkpoint, the store awaits
+    ``return_outputs``, which uploads the files that the script has written so far. A run that resumes
+    from the checkpoint would not write them again.
     """
 
     driver: DriverLink

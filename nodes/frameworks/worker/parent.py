@@ -29,12 +29,14 @@ FAILED_PATIENCE = 2.0
 
 
 def baseline_file(copy: WorkingCopy, pid: int) -> Path:
-    """Return the file in which the main worker ``pid`` leaves its `Baseline`, if it ends in order."""
+    """Return the file in which the main worker ``pid`` passes its `Baseline` to its parent at exit."""
     return copy.folder / f"baseline-{pid}.json"
 
 
 def fork_worker(copy: WorkingCopy, membership: Membership, restarter: Restarter) -> None:
-    """Give a worker the parent process that returns its last files, and return only in the child.
+    """Fork, and return only in the child, which becomes the worker.
+
+    The parent waits for the child to exit, and then uploads the script's last files to the driver.
 
     Call this before any thread starts. Otherwise the child has to execute its command again.
 

@@ -175,7 +175,7 @@ class WorkerPeer:
         return self.has_claim
 
     async def send_output(self) -> None:
-        """Send the lines that are waiting, even if this worker has just ceased to speak."""
+        """Send the queued output lines to the driver, even if it now shows another worker's output."""
         await self._send(None, with_lines=True)
 
     async def join(self, description: Description) -> ScriptReplica:

@@ -32,7 +32,9 @@ T = TypeVar("T")
 
 
 class WorkerProject:
-    """The project in one worker's process. Its coroutines run on the peer's event loop.
+    """Fetches the project snapshot for a worker, and uploads the files that its script writes.
+
+    Its coroutines run on the peer's event loop.
 
     Args:
         digest: The hash of the snapshot; None for a worker that executes its own files.
@@ -134,7 +136,11 @@ class WorkerProject:
         return end._replace(error=end.error + advice, traceback=traceback)
 
     async def follow_role(self, replica: ScriptReplica) -> None:
-        """Begin or end a term if the worker's role has changed. The script must wait for this."""
+        """Start or stop uploading the script's files, if this worker has gained or lost the main role.
+
+        A new main worker first downloads its predecessors' files, so the script must wait for this
+        call.
+        """
         if self.copy is None or replica.is_main == self._is_main:
             return
         own_since_ns = self._started_ns if self._is_main is None else time.time_ns()

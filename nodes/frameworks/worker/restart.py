@@ -23,7 +23,9 @@ VARIABLE = "_PARAMSERVER_RESTART"
 
 
 class Restarter:
-    """Remembers how this process started. Create it before the script can change anything.
+    """Restarts a worker by executing its original command again in the same process.
+
+    Create it before the script can change the environment or the working directory.
 
     Attributes:
         name: The worker's name in the previous execution, if there was one.

@@ -54,8 +54,8 @@ def current_group() -> ClusterGroup | None:
 def set_up(group: ClusterGroup) -> None:
     """Make ``group`` the current group, and seed the global generators with its seed.
 
-    A script that seeds nothing then still builds the same model and data in every worker. One that
-    trains without joining the run is told at its optimizer's first step.
+    A script that seeds nothing then still builds the same model and data in every worker. A script
+    that trains without calling ``prepare`` is told so at its optimizer's first step.
     """
     global _group
     _group = group

@@ -49,7 +49,10 @@ class _Batches:
 
 
 class Fit:
-    """Joins the run for one ``Trainer.fit``, and has the state that the trainer's objects lack.
+    """Executes one call of Lightning's ``Trainer.fit`` as a worker of the run.
+
+    The object is itself registered state, so that the loops' progress, the metrics and the callbacks
+    reach joining workers and checkpoints.
 
     Args:
         trainer: A trainer whose model is on its device, and has its optimizer.
@@ -107,7 +110,7 @@ class Fit:
     # The loops
 
     def loop(self) -> None:
-        """Run the epochs."""
+        """Train for all remaining epochs. Lightning calls this instead of its own fit loop."""
         trainer, loops = self._trainer, self._loops
         loops.set_up_data()
         # A joining worker may have skipped an earlier fit of this trainer, so its counters say nothing.
@@ -188,7 +191,10 @@ class Fit:
                     )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state. The workers do not compare it, because callbacks may measure times."""
+        """Return the loops' progress, the metrics, the callbacks' state and the output directories.
+
+        The workers do not compare this state with each other, because callbacks may measure times.
+        """
         tree = {
             "directories": internals.get_directories(self._trainer),
             "first_epoch": self._first_epoch,
@@ -201,7 +207,11 @@ class Fit:
         return {LOCAL: torch.frombuffer(data, dtype=torch.uint8)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Adopt another worker's state. The set-up before the epochs still sees the initial one."""
+        """Load the result of `state_dict` from another worker or from a checkpoint.
+
+        Before the fit has begun, only the directories and the first epoch are loaded, so that the
+        hooks before the first epoch see the same initial state as in the other workers.
+        """
         self._saved = state
         tree = decode(state[LOCAL].numpy().tobytes(), TORCH)
         internals.set_directories(self._trainer, *tree["directories"])

@@ -34,7 +34,10 @@ def is_from_lightning(definition: Any) -> bool:
 
 
 def is_a(value: object, *class_names: str) -> bool:
-    """Return True for an instance of a class with one of these names, from either package."""
+    """Return True if the class of ``value``, or one of its bases, has one of these names.
+
+    Unlike `isinstance`, this works for both ``lightning`` and ``pytorch_lightning``.
+    """
     return any(base.__name__ in class_names for base in type(value).__mro__)
 
 
@@ -63,7 +66,10 @@ def receive_batches(trainer: Any) -> bool:
 def surround_next_call(
     owner: Any, name: str, context: Callable[[], AbstractContextManager[None]]
 ) -> Callable[[], None]:
-    """Let the next call of a hook run in a context, and return a function that cancels that."""
+    """Wrap the next call of the hook ``name`` of ``owner`` in ``with context():``.
+
+    The result is a function that removes the wrapper, in case the hook is never called.
+    """
     hook = getattr(owner, name)
     original = {name: hook} if name in vars(owner) else {}  # as in a LambdaCallback
 

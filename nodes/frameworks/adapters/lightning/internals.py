@@ -31,7 +31,7 @@ _TOTALS = ("value", "cumulated_batch_size", "_forward_cache", "has_reset", "_upd
 
 
 class Unopened:
-    """Stands in for a training loader while Lightning sets it up, which would begin a pass over it."""
+    """Wraps a training loader during Lightning's set-up, so that no pass over it starts yet."""
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
@@ -47,7 +47,7 @@ class Unopened:
 
 
 class Loops:
-    """The bodies and the state of a trainer's loops over epochs and batches.
+    """Lets the adapter advance Lightning's epoch and batch loops itself, and save their state.
 
     Attributes:
         done: True if the latest batch is its epoch's last. Lightning reads it from its data fetcher,
@@ -84,13 +84,13 @@ class Loops:
         return bool(self._batches.done)
 
     def set_up_data(self) -> None:
-        """Create the training's loader, if that is due."""
+        """Let Lightning create or reload the training loader if needed, and unwrap any `Unopened`."""
         self._epochs.setup_data()
         if (data := self.loader) is not None:
             data.flattened = [x.loader if isinstance(x, Unopened) else x for x in data.flattened]
 
     def repeat_reload(self, epoch: int) -> None:
-        """Make a new loader due, if the worker whose state was loaded has created one for ``epoch``."""
+        """Make a joining worker reload its training loader in ``epoch`` if the others have done so."""
         if self._epochs._last_train_dl_reload_epoch == epoch:
             self._epochs._last_train_dl_reload_epoch = -math.inf
 
@@ -106,7 +106,10 @@ class Loops:
         self._batches.reset()
 
     def end_epoch_after_next_batch(self) -> None:
-        """Shorten the epochs as ``limit_train_batches`` would, so that they still validate."""
+        """Make the next batch the last of its epoch, without skipping the epoch's validation.
+
+        This shortens the epochs as ``limit_train_batches`` would.
+        """
         length = self._epochs.max_batches = self.batches_begun + 1
         self._trainer.val_check_batch = min(self._trainer.val_check_batch, length)
 
@@ -151,7 +154,7 @@ class Loops:
         }
 
     def load(self, saved: dict[str, Any]) -> None:
-        """Adopt the result of `save`."""
+        """Restore the loops' progress and the logged totals from the result of `save`."""
         self._epochs.load_state_dict(saved["progress"])
         for loop in (self._epochs, self._batches, self._batches.val_loop):
             loop.restarting = False
@@ -192,7 +195,10 @@ def remove_signal_handlers(trainer: Any) -> None:
 
 
 def forget_metric_addresses(module: Any) -> None:
-    """Let a module look up its metrics again, because a loaded state has another worker's addresses."""
+    """Clear Lightning's cache of a module's metrics, after loading another worker's state.
+
+    The cache identifies metrics by their memory addresses, which differ between processes.
+    """
     module._metric_attributes = None
 
 
@@ -203,7 +209,7 @@ def get_directories(trainer: Any) -> tuple[list[Any], list[Any]]:
 
 
 def set_directories(trainer: Any, versions: list[Any], paths: list[Any]) -> None:
-    """Adopt the result of `get_directories`."""
+    """Make the trainer write to the directories that `get_directories` returned in another worker."""
     for logger, version in zip(trainer.loggers, versions, strict=True):
         if version is not None:
             logger._version = version
@@ -213,7 +219,7 @@ def set_directories(trainer: Any, versions: list[Any], paths: list[Any]) -> None
 
 
 def continue_csv(logger: Any) -> None:
-    """Open a ``CSVLogger`` on the rows that an earlier main worker wrote. It would delete them."""
+    """Make a ``CSVLogger`` append to an earlier main worker's file, instead of deleting it."""
     if (path := Path(logger.log_dir, "metrics.csv")).exists():
         header = next(csv.reader(path.read_text().splitlines()[:1]), [])
         kept, logger._experiment = path.replace(path.with_suffix(".kept")), None

@@ -31,14 +31,22 @@ def state_of(metric: Any) -> dict[str, Any]:
 
 
 def disable_compute_groups(module: Any) -> None:
-    """Keep a module's collections from sharing states, because each worker would find other groups."""
+    """Turn off the compute groups of each ``MetricCollection`` in a module.
+
+    torchmetrics groups the metrics whose states are equal after their first update. Workers see
+    different microbatches, so they could form different groups.
+    """
     for one in module.modules():
         if hasattr(one, "_enable_compute_groups"):
             one._enable_compute_groups = one._groups_checked = False
 
 
 class StepLogs:
-    """Holds back what a module logs, from this object's creation until `apply`."""
+    """Intercepts a module's ``self.log`` calls and metric updates during one step.
+
+    A worker sees only its own microbatches. It collects their values with `take_back`, and logs those
+    of all workers together with `apply`.
+    """
 
     def __init__(self, module: Any) -> None:
         self._module, self._metrics = module, metrics_of(module)
@@ -61,7 +69,7 @@ class StepLogs:
         self._calls.append((name, self._names.get(id(value)) or _item(value), options))
 
     def take_back(self, loss: Any, examples: int) -> Any:
-        """Return what the microbatch that has just ended has logged, and forget it."""
+        """Remove and return the log calls and metric updates of the microbatch that has just ended."""
         calls, self._calls, states = self._calls, [], {}
         for name, metric in self._metrics.items():
             if metric._computed is not None:
@@ -75,7 +83,7 @@ class StepLogs:
         return calls, states, None if loss is None else loss.item(), examples
 
     def close(self) -> None:
-        """Give the module its own ``log`` again."""
+        """Stop intercepting the module's calls of ``self.log``."""
         del vars(self._module)["log"]
 
     def apply(self, records: Sequence[Any], loss: float) -> None:

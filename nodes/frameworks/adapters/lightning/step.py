@@ -20,7 +20,7 @@ _MISSING = object()
 
 
 class LightningSteps:
-    """Computes the steps of one fit.
+    """Computes each training batch of a ``Trainer.fit`` in microbatches, with the other workers.
 
     Args:
         trainer: The trainer.

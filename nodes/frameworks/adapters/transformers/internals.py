@@ -111,7 +111,11 @@ class PrivateOverrides(Trainer):
 
 
 class StagingTrainer(Trainer):
-    """Comes directly before ``Trainer``, so that a subclass can add files to a checkpoint."""
+    """A ``Trainer`` that writes each checkpoint to a temporary directory, and then renames it.
+
+    It directly precedes ``Trainer`` in the method resolution order. A user's subclass that adds files
+    to a checkpoint thus finds the directory under its final name.
+    """
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         state, args, path = self.state, self.args, _checkpoint_path(self)

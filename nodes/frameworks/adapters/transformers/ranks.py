@@ -21,7 +21,10 @@ _reader = ContextVar[Reader]("reader", default="script")
 
 @contextlib.contextmanager
 def read_by(reader: Reader) -> Iterator[None]:
-    """Say who calls `is_main` in a block. A writer stays one in the blocks that it enters."""
+    """Tell `is_main` whether the script, the library or a checkpoint's writer runs in this block.
+
+    Within a block for "writer", nested blocks have no effect.
+    """
     token = _reader.set("writer" if _reader.get() == "writer" else reader)
     try:
         yield
@@ -38,14 +41,21 @@ def is_main(_: object = None) -> bool:
 
 
 def extend(value: Any, *bases: type) -> None:
-    """Give an object a new class with these bases, unless it has the first one already."""
+    """Add a mixin to an existing object, by changing its class to a new subclass of ``bases``.
+
+    Nothing happens if the object already is an instance of the first base.
+    """
     if not isinstance(value, bases[0]):
         value.__class__ = type(type(value).__name__, bases, {})
 
 
 @contextlib.contextmanager
 def in_script_setup(state: Any) -> Iterator[None]:
-    """Count a block's reads as the script's, also those of the fields of a ``TrainerState``."""
+    """Treat each check for the main worker in this block as one by the user's script.
+
+    That includes checks through the fields of ``state``, a ``TrainerState``. After such a check, the
+    main worker's successor must repeat the set-up; see `Script.read_is_main`.
+    """
     original = type(state)
     extend(state, _State, original)
     try:
@@ -60,7 +70,7 @@ class _State:
 
 
 class Arguments:
-    """Extends ``TrainingArguments``."""
+    """A mixin that makes ``TrainingArguments.should_save`` true only in the main worker."""
 
     should_save = property(is_main)
 
@@ -70,6 +80,6 @@ class Arguments:
 
 
 class AcceleratorMixin:
-    """Extends the trainer's ``Accelerator``."""
+    """A mixin that makes the trainer's ``Accelerator`` treat the main worker as the main process."""
 
     is_main_process = is_local_main_process = property(is_main)

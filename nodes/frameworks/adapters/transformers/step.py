@@ -33,7 +33,7 @@ LossWeight = Callable[[Any], Any]
 
 
 class TrainerSteps:
-    """Computes the steps of one call of ``train``.
+    """Computes each step of a ``Trainer.train`` call in microbatches, with the other workers.
 
     Args:
         trainer: The trainer.

@@ -43,7 +43,7 @@ def is_from_library(callback: object) -> bool:
 
 
 def is_reporter(callback: object) -> bool:
-    """Return True for the library's callbacks that report, which run only in the main worker."""
+    """Return True for a tracker's or a progress bar's callback, which only the main worker runs."""
     modules = [cls.__module__ for cls in type(callback).__mro__]
     is_tracker = any(module.startswith("transformers.integrations") for module in modules)
     return is_tracker or isinstance(callback, ProgressCallback)
@@ -56,7 +56,7 @@ def attributes_of_callbacks(trainer: Any) -> list[Attributes]:
 
 
 class Placeholder(dict[str, Any]):
-    """Stands for one of a step's batches in the trainer's loop.
+    """What the trainer's loop gets instead of a batch, so that workers load only their microbatches.
 
     Attributes:
         batch: In a step's first placeholder, its examples.
@@ -68,7 +68,10 @@ class Placeholder(dict[str, Any]):
 
 
 class Training:
-    """One call of ``train``. It is registered with the run, for ``trainer.state``.
+    """Keeps the loop of one ``Trainer.train`` call in line with the run's epochs and steps.
+
+    The object is itself registered state, so that ``trainer.state`` reaches joining workers and
+    checkpoints.
 
     Args:
         trainer: The trainer.
@@ -112,7 +115,10 @@ class Training:
         return not (self._has_joined and "a single sample" in str(record.msg))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state. The workers do not compare the log, which contains times."""
+        """Return ``trainer.state`` and the best weights, for a joining worker or a checkpoint.
+
+        The workers compare only the number of steps, because the trainer's log contains times.
+        """
         local = self._trainer.state, self.best, self._opening, self._logged
         return {"max_steps": self._max_steps, LOCAL: local}
 
@@ -149,7 +155,11 @@ class Training:
     # The trainer's loop
 
     def on_event(self, event: str, call: Callable[[str, Callable[[Any], bool]], Any]) -> Any:
-        """Follow the trainer's loop, pass an event to the callbacks, and return the control."""
+        """Handle a callback event such as "on_epoch_begin", and return the ``TrainerControl``.
+
+        The method advances the run's loops, and passes the event on to the callbacks that should run
+        in this worker. ``call`` takes the event and a predicate that selects those callbacks.
+        """
         trainer = self._trainer
         if event == "on_epoch_begin":
             self._begin_epoch()
@@ -185,7 +195,10 @@ class Training:
             self._postponed.clear()
 
     def follow_main(self) -> None:
-        """Take the main worker's ``TrainerControl``. All workers call this method at one place."""
+        """Copy the main worker's flags for logging, evaluating, saving and stopping to this worker.
+
+        All workers must call this method at the same place.
+        """
         # DiLoCo's workers must not wait for each other within a round.
         if self._run_epoch <= self._epoch and not self.run._takes_local_steps:
             flags = vars(self._trainer.control)
@@ -270,7 +283,10 @@ class Training:
         return int(self._length - steps * self._trainer.args.gradient_accumulation_steps)
 
     def draw(self) -> list[Placeholder]:
-        """Begin the next step, and return a placeholder for each of its batches, or none."""
+        """Begin the next step, and return a `Placeholder` for each of its batches.
+
+        The list is empty at the end of the epoch.
+        """
         trainer, script = self._trainer, self._script
         batch = next(self._batches, None) if self._batches is not None else None
         self._should_stop = trainer.control.should_training_stop
