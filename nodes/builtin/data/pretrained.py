@@ -26,7 +26,7 @@ COLUMN_KEYS = ("columns", "drop", *SPLIT_KEYS)
 
 @dataclass(frozen=True)
 class Pretrained:
-    """The model that a run fine-tunes.
+    """The preprocessing and the classes of a warm start's model, which the new data inherits.
 
     Attributes:
         schema: Its schema.
@@ -44,10 +44,10 @@ class Pretrained:
     def of(
         schema: Schema, stored: Mapping[str, Any], inputs: Mapping[str, tuple[int, ...]] | None
     ) -> Pretrained:
-        """Describe a saved model, given the `data` section of the recipe in its file.
+        """Describe a saved model by its ``schema``, and by the `data` section ``stored`` in its file.
 
-        The schema overrules that section, which may leave a choice to the data, or may describe a
-        `Dataset` that was already preprocessed.
+        Where the two disagree, the schema counts. The section may have left a setting to be inferred,
+        or may describe a `Dataset` that was already preprocessed.
         """
         keys = DataConfig(source="digits").model_dump(mode="json") | dict(stored)
         if not keys["reconstruct"]:
@@ -64,7 +64,10 @@ class Pretrained:
         return Pretrained(schema, keys, inputs)
 
     def defaults(self, config: DataConfig, given: Iterable[str]) -> dict[str, Any]:
-        """Return the `data` keys that a recipe inherits, if it sets only the keys ``given`` itself."""
+        """Return the model's values for the `data` keys that the new recipe inherits.
+
+        ``given`` has the keys that the new recipe sets itself.
+        """
         known, given, old = self.schema.tabular, set(given), self.keys or {}
         names = [*SCALING_KEYS, "standardize_target", "example_shape", "split_seed"]
         same_task = not given & {"classes", "class_names"}
@@ -97,7 +100,10 @@ class Pretrained:
         return any((new[key] or None) != (self.keys[key] or None) for key in keys)
 
     def transform(self, config: DataConfig, shape: tuple[int, ...]) -> Transform | None:
-        """Return the model's scaling of arrays, or None if it does not apply to the new examples."""
+        """Return the model's feature scaling, or None if the new data needs its own.
+
+        It is reused for arrays of the same ``shape``, unless ``config`` changes a scaling key.
+        """
         schema = self.schema
         applies = schema.tabular is None and shape in (schema.shape, (schema.features,))
         return schema.transform if applies and not self.changed(config, *SCALING_KEYS) else None
@@ -105,7 +111,10 @@ class Pretrained:
     def target(
         self, config: DataConfig, outputs: int, labels: Iterable[str] = ()
     ) -> TargetScale | None:
-        """Return the model's target scale, or None if it does not apply to the columns ``labels``."""
+        """Return the model's scaling of regression targets, or None if the new data needs its own.
+
+        It is reused if the task, the number of ``outputs`` and the label columns are unchanged.
+        """
         same = (config.task, outputs) == (self.schema.task, self.schema.outputs)
         same &= not config.reconstruct and not self.changed(config, "standardize_target")
         return self.schema.target if same and self._same_label(labels) else None

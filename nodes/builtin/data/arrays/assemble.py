@@ -44,7 +44,7 @@ class Examples:
 
 @dataclass(frozen=True, eq=False)
 class RowView:
-    """Rows of an array as `RawFeatures`, which are flattened and copied only when they are read.
+    """A lazy selection of an array's rows, which are flattened and copied only when they are read.
 
     Attributes:
         x: The array [rows, …].

@@ -240,7 +240,7 @@ def read_x(path: Path, splits: Sequence[str]) -> NamedArray:
 
 
 def read_y(path: Path) -> tuple[tuple[int, ...], NamedArray]:
-    """Read an .npz file's training labels, and return them after the shape of the features."""
+    """Return the shape of an .npz file's training features, and its training labels."""
     x, y = _array_names(path, [TRAIN], "xy")
     return array_shape(path, x), NamedArray(f"{path}: array {y!r}", read_npz(path, [y])[y])
 

@@ -54,7 +54,7 @@ class Block:
 
     @staticmethod
     def concatenate(parts: Sequence[Block]) -> Block:
-        """Stack the rows of one or more blocks, which have no dictionary of `ids`."""
+        """Stack the rows of one or more blocks. Their `ids` must be None."""
         x = Encoded.concatenate([part.x for part in parts])
         return Block(x, np.concatenate([part.y for part in parts]))
 

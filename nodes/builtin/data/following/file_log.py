@@ -36,7 +36,7 @@ _RECORD = re.compile(r"[0-9]{10}\.json")
 
 @dataclass(frozen=True, slots=True)
 class FileRecord:
-    """A file with this ``stamp`` and content ``hash``. It is quarantined if it has a ``problem``."""
+    """A file log's entry for a new file. The file is quarantined if ``problem`` is set."""
 
     name: str
     stamp: FileStamp
@@ -46,7 +46,7 @@ class FileRecord:
 
 @dataclass(frozen=True, slots=True)
 class FailureRecord:
-    """Training has failed on the file at ``position``, which is quarantined for this ``problem``."""
+    """A file log's entry that quarantines the file at ``position``, because training on it failed."""
 
     position: int
     problem: str
@@ -54,7 +54,11 @@ class FailureRecord:
 
 @dataclass(frozen=True, slots=True)
 class RollbackRecord:
-    """A rollback has ``excluded`` some names, and lets the failed files at ``retried`` try again."""
+    """A file log's entry for a rollback.
+
+    The files named in ``excluded`` are never learned again. Those at the positions ``retried`` had
+    failed, and leave the quarantine.
+    """
 
     excluded: tuple[str, ...]
     retried: tuple[int, ...]
@@ -90,7 +94,10 @@ class FileLog:
         self.excluded: set[str] = set()
 
     def start(self, first: FileRecord) -> None:
-        """Begin a new run's log, in place of that of an attempt that never had a checkpoint."""
+        """Begin a new log with the record ``first``, and delete any records that are there.
+
+        Such records are left by an attempt that ended before its first checkpoint.
+        """
         self.directory.delete(self._keys())
         self.directory.write(_key(0), _encode(first))
         self._apply(first)
@@ -106,7 +113,11 @@ class FileLog:
                     self._apply(record)
 
     def append(self, record: Record) -> bool:
-        """Add a record. If another has taken its position, read that instead, and return False."""
+        """Append a record atomically, and return True if it was stored.
+
+        If another writer has appended first, this object reads that writer's record, and returns
+        False.
+        """
         created = self.directory.create(_key(self.length), _encode(record))
         winner = record if created else self._read(self.length)
         if winner is None:

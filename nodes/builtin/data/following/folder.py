@@ -156,7 +156,10 @@ class Watcher:
         self._next_listing = clock()
 
     def finished(self) -> Mapping[str, FileStamp]:
-        """Return the queue, after listing the folder if that is due; raises like `Folder`."""
+        """Return the queued files that are completely written, listing the folder again if it is time.
+
+        The method raises `ParamserverError` if the folder cannot be listed at the moment.
+        """
         if (started := self._clock()) >= self._next_listing:
             self._list()
             self._settle()

@@ -58,7 +58,11 @@ def wait_for_first_file(watcher: Watcher) -> str:
 
 
 def file_path(root: Path, name: str) -> Path:
-    """Return a file's path, or a pattern for it if a folder such as day=1 is to become a column."""
+    """Return the path with which to read the file ``name`` in the followed folder ``root``.
+
+    For a file in a partition folder such as day=1, it is a glob pattern, which makes the reader add
+    the partition as a column.
+    """
     return root / "**" / glob.escape(name) if "=" in str(Path(name).parent) else root / name
 
 

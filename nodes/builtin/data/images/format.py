@@ -97,7 +97,7 @@ Edit = Annotated[ResizeImage | CropImage | FlipImage, Field(discriminator="type"
 
 
 class ImageFormat(Section):
-    """The decoding, the geometry and the normalization of a model's images or videos.
+    """Describes how image or video files are decoded, resized and normalized for a model.
 
     Attributes:
         channels: 1 for grayscale, or 3 for RGB.
@@ -154,7 +154,7 @@ class ImageFormat(Section):
         return Transform(mean=mean, factor=1 / std)
 
     def describe(self) -> str:
-        """Return the steps on one line, each with what it produces."""
+        """Return a one-line description of the decoding, the edits and the normalization."""
         colors = "grayscale" if self.channels == 1 else "RGB"
         parts = [
             f"decode {self.frames} frames as {colors}" if self.frames else f"decode as {colors}"

@@ -77,7 +77,7 @@ class Defaults:
     sparse: bool = False
 
     def steps(self, name: str, column: Column, value: Value) -> list[Step]:
-        """Return the next default steps for a column.
+        """Return the default steps to apply next to the column ``name``, whose sample is ``value``.
 
         The caller asks again for each resulting column that is not yet a feature.
         """
@@ -173,7 +173,7 @@ def _clip(low: float, high: float) -> Step:
 
 
 def span_in_days(seconds: Doubles) -> float:
-    """Return the time from the earliest to the latest of some Unix times, which may be missing."""
+    """Return the days between the earliest and the latest of some Unix times, ignoring NaN."""
     known = seconds[~np.isnan(seconds)]
     return float(np.ptp(known)) / DAY if len(known) else 0.0
 

@@ -98,7 +98,7 @@ class Column:
 
 
 def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
-    """Apply an operation to ``schema`` in place, and return the names of the columns that it adds.
+    """Update the columns in ``schema`` as ``operation`` changes them, and return the new names.
 
     Raises:
         ValueError: The operation does not fit the schema.

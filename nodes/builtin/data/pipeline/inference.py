@@ -216,9 +216,10 @@ def with_numbers(array: pa.Array | pa.ChunkedArray, spelling: InferredType | Non
 
 
 def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:
-    """Return the names of image and video files among a column's first cells.
+    """Return a sample of a column's cells if it holds names of image or video files, else [].
 
-    The result is empty unless more than half of those cells are such names.
+    Only the first cells are examined. More than half of them must be such names, and the result has
+    those that are.
     """
     head = strings.slice(0, MAX_EXAMINED)
     first = (head.drop_null() if head.null_count else head).slice(0, FEW_VALUES).to_pylist()

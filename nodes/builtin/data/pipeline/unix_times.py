@@ -28,16 +28,19 @@ _COMPACT_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\
 
 
 def read_as_unix_time(name: str, array: pa.Array) -> Input:
-    """Return how to read a column as Unix times, in the unit that the size of its numbers implies.
+    """Return the `Input` that reads a column as Unix times, with a unit inferred from its numbers.
 
-    The unit is the largest one in which the median is a time before the year 5138. All rows share it,
-    and the model stores it, since a single number such as a time in 1971 would not show it.
+    The unit is the largest in which the median is a time before the year 5138. The model stores it
+    for all rows, because a single number, such as a time in 1971, may be plausible in several units.
     """
     return _with_unit(name, _magnitudes(name, array))
 
 
 def infer_unix_time(name: str, array: pa.Array) -> Input | None:
-    """Return how to read a column as Unix times, or None unless most of its numbers are `RECENT`."""
+    """Return the `Input` that reads a column as Unix times, or None if it does not look like them.
+
+    Most of its numbers must be times within `RECENT`.
+    """
     sizes = _magnitudes(name, array)
     if not len(sizes) or sizes.max() < RECENT[0]:
         return None

@@ -222,7 +222,9 @@ MAX_LISTED_COLUMNS = 5
 
 @dataclass
 class ValueCounts:
-    """Counts what transforms did to unusual values, over any number of batches.
+    """Counts the unusual values that preprocessing meets, such as missing cells or new categories.
+
+    Pass one instance with every batch, and then show its `lines` to the user.
 
     Attributes:
         strict: Raise `CellError` for invalid cells. Otherwise they count as missing.

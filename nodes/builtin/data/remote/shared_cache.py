@@ -34,7 +34,7 @@ RETRY_AFTER = 60.0
 
 
 class SharedCache:
-    """One dataset's part of a shared cache.
+    """Copies a dataset's blocks to and from storage that all hosts share, to relieve the driver.
 
     Args:
         location: ``cluster.shared_cache``.

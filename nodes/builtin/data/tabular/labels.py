@@ -53,11 +53,12 @@ def _items(column: pa.Array) -> pa.Array:
 
 
 def lists_classes(columns: Iterable[pa.Array]) -> bool:
-    """Return True if the batches of a label column hold lists of classes, such as ["big", "old"].
+    """Return True if a label column holds lists of classes, and not rows of a 0/1 indicator matrix.
 
-    Lists of 0 and 1 that all have one length are instead the rows of an indicator matrix, which has a
-    position for each class. So are lists that repeat a number, if they meet one of those conditions.
-    A matrix with a short row, or with -1 and 1, is then refused, and is not taken for two classes.
+    ``columns`` are the column's batches. Lists such as ["big", "old"] name classes. Lists count as a
+    matrix if two of these hold: they have only 0 and 1, they all have one length above 1, and some
+    list repeats a number. A faulty matrix, with a short row or with -1 and 1, is thus refused later,
+    instead of being taken for two classes.
     """
     lengths: set[int] = set()
     binary, repeats = True, False

@@ -38,7 +38,7 @@ Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
 
 @dataclass(frozen=True)
 class Target:
-    """The label columns of tabular data.
+    """Describes the label columns of tabular data, and converts their cells to training targets.
 
     Attributes:
         names: Their names in the data.
@@ -61,7 +61,9 @@ class Target:
         task: Task,
         classes: Callable[[], LabelEncoder | None],
     ) -> Target:
-        """Describe the label columns ``names``; ``classes`` is called if they name classes.
+        """Create the `Target` for the label columns ``names`` of ``data``.
+
+        ``classes`` returns the `LabelEncoder`. It is called only if the labels are names of classes.
 
         Raises:
             DataError: The columns do not suit the task.
@@ -205,7 +207,10 @@ class RowReader:
         return self._valid(chunk, self._target.read)
 
     def weigh(self, x: Encoded, chunk: Chunk, valid: npt.NDArray[np.intp]) -> Encoded:
-        """Add any sample weights of ``chunk`` to ``x`` and ``valid``, the result of `encode`."""
+        """Return the features ``x`` with the sample weights of their rows, if the data has any.
+
+        ``valid`` and ``x`` are what `encode` has returned for ``chunk``.
+        """
         weights = self._target.read_weights(chunk.batch) if self._target is not None else None
         return x if weights is None else replace(x, weights=weights[valid])
 

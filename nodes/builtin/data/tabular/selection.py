@@ -106,7 +106,7 @@ def find_weights(data: TabularData, labels: Sequence[str], config: DataConfig) -
 
 
 def match_weights(data: TabularData, known: TabularSchema) -> str | None:
-    """Return the data's column for a model's sample weights, if the data and the model have one."""
+    """Return the column of new data that holds the sample weights, as in training, or None."""
     if (name := known.sample_weight) is None or (known.named and has_names(data)):
         return name if name in data.names else None
     return data.names[known.names.index(name)] if len(data.names) == len(known.names) else None

@@ -82,7 +82,9 @@ class SplitColumn:
         return "group" if self.input.kind == "id" else "time"
 
     def read(self, batch: pa.RecordBatch, *, strict: bool = True) -> Doubles:
-        """Return the key of each row, or NaN if the row has no value.
+        """Return the number by which each row is split: its time, or a hash of its group.
+
+        It is NaN for a row without a value.
 
         Raises:
             CellError: A value is invalid, and ``strict`` is true.
@@ -96,7 +98,7 @@ class SplitColumn:
         return np.where(ids == MISSING_ID, np.nan, hashes.astype(np.float64))
 
     def format(self, key: float) -> str:
-        """Format the key of a time for a message."""
+        """Format a time that `read` has returned, for a message."""
         if self.input.kind != "date":
             return f"{key:.15g}"
         return str(np.datetime64(int(key), "s")).removesuffix("T00:00:00")
@@ -126,9 +128,10 @@ class _Keys:
 class ColumnSplitter:
     """Assigns each row to a split by its time or its group.
 
-    Each cut is at the boundary between two keys that comes closest to the requested fraction of the
-    rows. With more than `MAX_KEYS` rows, the cuts are placed by a sample, which depends only on the
-    rows' positions. Its error changes the sizes of the splits slightly, but never divides a key.
+    A row's *key* is its time or the hash of its group; see `SplitColumn.read`. Each cut is at the
+    boundary between two keys that comes closest to the requested fraction of the rows. With more than
+    `MAX_KEYS` rows, the cuts are placed by a sample, which depends only on the rows' positions. Its
+    error changes the sizes of the splits slightly, but never divides a key.
 
     Args:
         name: The data's name, for messages.
@@ -198,7 +201,7 @@ class ColumnSplitter:
         return line + "".join(f", {s} from {column.format(cut)}" for s, cut, rows in starts if rows)
 
     def check_held_out(self, split: SplitName, source: TabularData) -> None:
-        """Check that a separate file of validation or test rows keeps the promise of the split.
+        """Check that a separate validation or test file does not overlap other splits in time or group.
 
         Raises:
             DataError: The file shares a group with another split, or is out of order in time.

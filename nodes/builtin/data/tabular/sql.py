@@ -94,7 +94,7 @@ class Query:
 
     @property
     def changed(self) -> set[str]:
-        """The columns of the result that have a raw column's name, but may have other values."""
+        """The result's columns that the query may have redefined under an input column's name."""
         raw = {name.lower() for name in self.main.names}
         defined = _defined_names(self._nodes)
         return {

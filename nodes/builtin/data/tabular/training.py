@@ -138,7 +138,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
 def verbatim_columns(
     config: DataConfig, features: list[str], base: Pretrained | None = None
 ) -> list[str]:
-    """Return the columns whose strings are not taken for plain numbers, even if they look so.
+    """Return the columns whose strings must be kept as they are, even if they look like numbers.
 
     These are the strings of a query's result, the columns that a step casts, and those that the model
     to fine-tune, ``base``, reads as text.

@@ -38,7 +38,10 @@ def prerequisite(step: StepConfig, value: Value) -> Step | None:
 
 
 class EditImages(Operation):
-    """Decodes, resizes, crops or flips images. `format` includes the earlier steps."""
+    """The operation of a step that decodes, resizes, crops or flips a column of images.
+
+    Its `format` describes this step together with all earlier image steps of the column.
+    """
 
     accepts = ("image",)
     type: Literal["decode_image", "decode_video", "resize", "crop", "flip"]

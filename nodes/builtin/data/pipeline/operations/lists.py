@@ -106,7 +106,7 @@ class Summarize(Operation):
 
 
 class SelectSparse(Operation):
-    """Keeps the indices of sparse rows that occur in training, however large they are.
+    """Turns a column of sparse rows into one feature for each index that it keeps from training.
 
     Values are divided by their index's largest magnitude, so zeros stay zeros and ones stay ones.
 

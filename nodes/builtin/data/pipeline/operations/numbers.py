@@ -229,7 +229,7 @@ def _quantile_edges(value: Doubles, bins: int) -> Doubles:
 
 
 class Bucketize(_NumberOperation):
-    """One-hot encodes the interval between ``boundaries``; a missing value is all zeros."""
+    """One-hot encodes the interval of ``boundaries`` in which a number lies; NaN gives all zeros."""
 
     produces = "sparse features"
     type: Literal["bucketize"] = "bucketize"

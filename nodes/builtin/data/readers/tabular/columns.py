@@ -23,7 +23,7 @@ class UnsupportedType(Exception):
 
 
 def normalize(values: pa.Array, *, text: bool, any_type: bool) -> pa.Array:
-    """Return a batch of a column in one of the types of `ParsedRows`, with nulls for missing values.
+    """Convert a batch of a column to a type that `ParsedRows` stores; missing values become null.
 
     Args:
         values: The batch, as a reader yields it.
@@ -96,7 +96,10 @@ def simplify(values: pa.Array) -> pa.Array:
 def cast_dictionaries(
     column: pa.ChunkedArray, convert: Callable[[pa.DictionaryType], pa.DataType]
 ) -> pa.ChunkedArray:
-    """Cast each dictionary in a column, also in lists and objects, to ``convert`` of its type."""
+    """Cast each dictionary-encoded part of a column to the type that ``convert`` returns for it.
+
+    That includes the parts within lists and structs.
+    """
 
     def replace(kind: pa.DataType) -> pa.DataType:
         if pa.types.is_struct(kind):

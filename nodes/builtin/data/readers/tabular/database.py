@@ -26,7 +26,7 @@ WIDE_COLUMNS = 1000
 
 
 def width_factor(columns: int) -> int:
-    """Return the factor by which a table's batches exceed their usual size in bytes.
+    """Return the factor by which to enlarge the batches of tabular data with many columns.
 
     Each column of a batch costs about 0.1 ms, however few rows it has. Batches of a fixed size would
     have a few dozen rows of a wide table, and the time would grow with the square of its columns.

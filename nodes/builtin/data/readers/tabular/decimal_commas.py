@@ -30,7 +30,7 @@ class DecimalCommas:
         self.has_thousands = {name: False for name, one in self._decimals.items() if one == "."}
 
     def convert(self, column: str, strings: pa.Array) -> pa.Array:
-        """Return a batch of a column with plain numbers, and with all other strings unchanged."""
+        """Rewrite the numbers in a batch of a column with decimal points, and keep other strings."""
         if self._decimals.get(column) == ",":
             return strings
         if self._grouping and cells.contains(strings, "."):

@@ -61,7 +61,7 @@ class Files:
 
     @property
     def files(self) -> Sequence[Files]:
-        """The sets of files from which the rows are read. This object is the only such set."""
+        """The sets of files from which the rows are read, which is just ``[self]``; see `Origin`."""
         return [self]
 
     @cached_property
@@ -77,7 +77,7 @@ class Files:
 
     @cached_property
     def parts(self) -> Sequence[PartReader | DataError]:
-        """The opened files.
+        """A reader for each file, or the error for a file that cannot be opened.
 
         Raises:
             DataError: No file can be opened.

@@ -26,7 +26,7 @@ Fields = Iterable[tuple[str, Any]]
 
 @dataclass(frozen=True)
 class Leaf:
-    """A column, or a field inside one.
+    """Locates a top-level column, or a nested field that is read as a column of its own.
 
     Attributes:
         keys: Its name at each level, from the top down.

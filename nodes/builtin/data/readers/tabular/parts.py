@@ -59,7 +59,7 @@ class ReadOptions:
 
 
 class PartReader(Protocol):
-    """Consecutive rows of tabular data: a file, a data frame or the result of a query."""
+    """The interface for reading one part of tabular data: a file, a data frame or a query's result."""
 
     @property
     def name(self) -> str:

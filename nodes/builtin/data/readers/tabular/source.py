@@ -100,7 +100,7 @@ class TabularData:
 
     @property
     def changed(self) -> Collection[str]:
-        """The columns of a query's result that have a raw column's name, but other values."""
+        """The columns that the SQL query may have redefined under an input column's name, if any."""
         return getattr(self._origin, "changed", ())
 
     @property
@@ -110,12 +110,12 @@ class TabularData:
 
     @property
     def date_zones(self) -> Mapping[str, tuple[str, ...]]:
-        """The time zones in the columns of dates that a query names, by column."""
+        """The time zones found in each date column that the SQL query uses; empty without a query."""
         return getattr(self._origin, "date_zones", {})
 
     @property
     def unusual(self) -> Sequence[str]:
-        """What the user should know about a query that has run; see `Query.unusual`."""
+        """Warnings about the SQL query's input and result, once it has run; see `Query.unusual`."""
         return getattr(self._origin, "unusual", ())
 
     @property
