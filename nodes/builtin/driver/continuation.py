@@ -27,7 +27,9 @@ from paramserver.training import RESULT_FILE
 def continue_state(
     task: RecipeTask, path: Path, weights: Floats, loaded: Collection[str]
 ) -> tuple[OptimizerState | None, str]:
-    """Copy the state that fits the new run from the last checkpoint beside a model file. Blocks.
+    """Copy the optimizer state for a warm start from the last checkpoint of its model's run.
+
+    Only state that fits the new run is copied. The function blocks.
 
     Args:
         task: The new run's task.

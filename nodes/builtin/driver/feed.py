@@ -88,7 +88,10 @@ class FileFeed:
         return self._fitted
 
     def begin(self) -> None:
-        """Record the first fit, once the output belongs to this run."""
+        """Start the file log with the first file, and save one block of its data for later resumes.
+
+        Call this after `fit`, once this run has claimed its output directory.
+        """
         sample = self._fitted.store.read(self._fitted.train.blocks[0].hash)
         self._log.directory.write(SAMPLE_FILE, sample)
         self._log.start(self._first)
@@ -231,7 +234,9 @@ class FileFeed:
         echo(f"warning: quarantined {self._root / file.name}: {reason}")
 
     def quarantined(self) -> tuple[int, str | None]:
-        """Count the quarantined files that were not replaced, deleted or excluded; name the last.
+        """Return the number of quarantined files, and the name and problem of the last one.
+
+        Files that were since replaced, deleted or excluded are left out.
 
         A file that has changed after it was read counts too, because its new rows are not learned.
         """

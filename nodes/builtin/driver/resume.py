@@ -130,7 +130,10 @@ def _schema(checkpoint: Checkpoint) -> Schema:
 
 
 def inherited_schema(checkpoint: Checkpoint) -> Pretrained | None:
-    """Return what reproduces the data of a checkpoint whose run fine-tunes a model, otherwise None."""
+    """Return the preprocessing that a warm start has inherited, or None for any other run.
+
+    Pass it to `load_dataset` when resuming from ``checkpoint``, to get the same data as before.
+    """
     schema = _schema(checkpoint)
     return Pretrained(schema) if schema.inherited else None
 

@@ -178,7 +178,10 @@ def check_schedule(train: TrainConfig, examples: int) -> list[str]:
 
 
 def find_dense_only_keys(model: ModelConfig, keys: Iterable[str]) -> list[str]:
-    """Return a warning for each given key of `train` that does not reach a model's sparse rows."""
+    """Warn of each `train` key in ``keys`` that has no effect on the model's sparse layers.
+
+    The result has one line for each such key.
+    """
     layers = model.layers
     sparse = [index for index, layer in enumerate(layers) if layer.type in SPARSE_TYPES]
     reach = "the bias" if len(sparse) == len(layers) else "the dense weights"

@@ -187,7 +187,10 @@ def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[In
 
 @contextlib.contextmanager
 def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
-    """Call `open_device`, and yield the forward pass of `trained` in place of the engine."""
+    """Open the device `select`, and yield the forward pass of `trained` on it and the device's name.
+
+    The forward pass is None for NumPy, which is the model's default.
+    """
     with open_device(select) as (engine, name):
         if engine is None:
             yield None, name

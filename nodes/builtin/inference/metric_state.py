@@ -77,7 +77,7 @@ class MetricState:
     weight_sums: Int64Array
 
     def cell_totals(self) -> Doubles:
-        """Return the sum of the sample weights in each cell of ``pairs``, or else ``counts``."""
+        """Return the total sample weight in each confusion cell of ``pairs``, or else its rows."""
         if not len(self.weight_keys):
             return self.counts.astype(np.float64)
         cells, exponents = np.divmod(self.weight_keys, EXPONENTS)

@@ -33,7 +33,7 @@ def format_report(metrics: Mapping[str, Any]) -> str:
 
 
 def describe_baseline(metrics: Mapping[str, Any]) -> tuple[str, str]:
-    """Return what the best constant prediction is, and its metrics, as text."""
+    """Return a label for the best constant prediction, and a line with its metrics."""
     baseline = metrics["baseline"]
     if "mse" in baseline:
         return "baseline (always the mean)", f"R2 0  mean squared error {baseline['mse']:.6g}"

@@ -443,7 +443,10 @@ class TrainedModel:
         return InputOptions(config, column, sql, known_ids, labeled=labeled, named_inputs=named)
 
     def require_raw_columns(self, advice: str = RENAME_ADVICE, *, labeled: bool = False) -> None:
-        """Raise `DataError` if raw data could be mistaken for the result of the query in training.
+        """Raise `DataError` if the model was trained on a query that redefined one of its columns.
+
+        Call this before reading data without a query. Raw data would have a column of the right name,
+        but with other values than the model expects. ``advice`` ends the message.
 
         The labels and the sample weights matter only if ``labeled`` is True.
         """

@@ -27,7 +27,9 @@ _ARRAYS = {"accept_sparse": "csr", "dtype": (np.float64, np.float32)}
 
 
 class Estimator(BaseEstimator):
-    """The parameters of `Classifier` and `Regressor`. None chooses a value from the data.
+    """The base class of the scikit-learn estimators `Classifier` and `Regressor`.
+
+    A parameter that is None is chosen from the data.
 
     ``X`` is an array, a SciPy sparse matrix, or a pandas or Polars data frame. A data frame may have
     categories, text, dates and missing values, which are preprocessed as in `paramserver.train`.

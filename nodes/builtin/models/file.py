@@ -248,7 +248,7 @@ def map_rows(file: TensorFile, model: Model) -> dict[str, MappedRows]:
 
 
 def parse_model(file: TensorFile) -> SavedModel:
-    """Do what `read_model` does, with a file that is open."""
+    """Read and validate the model in a file that is already open; see `read_model`."""
     path, metadata = file.path, file.metadata
     file_format = metadata.get("format", "")
     if not file_format.startswith(FORMAT_PREFIX):
@@ -336,7 +336,7 @@ def read_pretrained(path: Path | None) -> Pretrained | None:
 
 
 def describe_pretrained(file: TensorFile) -> Pretrained | None:
-    """Do what `read_pretrained` does, with a file that is open."""
+    """Describe a warm start's model from its open file, or return None for another program's file."""
     if not file.metadata.get("format", "").startswith(FORMAT_PREFIX):
         return None
     data = file.json_metadata("recipe").get("data")

@@ -69,7 +69,9 @@ class _Segments:
 
 
 def measure_step(variants: Variants) -> tuple[str, Timings]:
-    """Return the name of the recipe's device, and its timings. Takes a few seconds.
+    """Time the parts of a training step, and return the device's name and the timings.
+
+    This takes a few seconds.
 
     Raises:
         KernelError: No device matches, or the model does not fit on it.

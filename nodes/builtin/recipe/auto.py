@@ -115,10 +115,10 @@ def infer_recipe(
 
 
 def may_be_sparse(recipe: Recipe, given: Collection[str]) -> bool:
-    """Return True if the data may decide between a sparse and a dense model.
+    """Return True if the user's settings leave the choice of a sparse or dense model to the data.
 
-    That is the case for tabular data, unless one of the user's keys implies either kind. The caller
-    checks the mode.
+    That is the case for tabular data, unless one of the ``given`` keys implies either kind. The
+    caller must check that the training mode supports sparse models.
     """
     data = recipe.data
     return (
@@ -147,7 +147,7 @@ def infer_task(config: DataConfig, given: Collection[str]) -> tuple[dict[str, ob
     """Infer `data.label` and `data.task` unless the user set them, and print them.
 
     Returns:
-        Those keys, and the number of rows if the data is a table that is short enough to show it.
+        Those keys, and the number of rows if the data is tabular and fits in its first batch.
 
     Raises:
         DataError: As in `infer_recipe`.

@@ -46,9 +46,10 @@ _RECURRING = re.compile(
 
 
 def first_file_keys(recipe: Recipe) -> tuple[Path, dict[str, dict[str, Any]]]:
-    """Wait for a follow run's first file; return its `data.path`, and defaults by section.
+    """Wait for a follow run's first file, and return its path and the recipe defaults for it.
 
-    Like every later file, the first is learned whole and once. It also decides the format.
+    The defaults, by section, select the file's format, one epoch and no held-out rows, because a
+    follow run learns every file whole and once.
     """
     watcher = watch(recipe.data, recipe.follow)
     path = file_path(watcher.folder.location, wait_for_first_file(watcher))
@@ -64,7 +65,7 @@ def first_file_keys(recipe: Recipe) -> tuple[Path, dict[str, dict[str, Any]]]:
 def infer_follow_recipe(
     recipe: Recipe, given: Collection[str], base: Pretrained | None, *, own_model: bool
 ) -> dict[str, Any]:
-    """Do what `infer_recipe` does, for a recipe whose `data.path` is a follow run's first file."""
+    """Infer a follow run's recipe from its first file, which is `data.path`; see `infer_recipe`."""
     data: dict[str, Any] = {}
     is_open = recipe.data.sparse or (not own_model and may_be_sparse(recipe, given))
     has_defaults = base is None and not recipe.data.pipeline and (is_open or not own_model)
@@ -141,7 +142,7 @@ def _endless(train: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_first_fit(recipe: Recipe, dataset: Dataset) -> list[str]:
-    """Return warnings about what the first fit fixes for all later files."""
+    """Return warnings about what the first fit freezes for all later files, such as vocabularies."""
     assert dataset.schema.tabular is not None
     pipeline, warnings = load_pipeline(dataset.schema.tabular), []
     operations = [operation for stage in pipeline.stages for operation in stage.operations]

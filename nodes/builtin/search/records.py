@@ -43,7 +43,7 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """One point of a search, and its outcome.
+    """One trial of a search: the values of the searched keys, and the result of training with them.
 
     Attributes:
         number: Its position in the search, from 1.

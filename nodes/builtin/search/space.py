@@ -150,7 +150,7 @@ def count_points(space: Space) -> float:
 
 
 def grid_point(space: Space, index: int) -> Point:
-    """Return one of the points of a finite space; the last key varies fastest."""
+    """Return combination number ``index`` of a finite search space; the last key varies fastest."""
     point = {}
     for key in reversed(space):
         values = _every_value(space[key])
@@ -167,7 +167,10 @@ def _every_value(dimension: Dimension) -> Sequence[Any] | None:
 
 
 def probe_points(space: Space) -> Iterator[Point]:
-    """Yield a few points that together have every listed value and both ends of every range."""
+    """Yield a few combinations of values with which to validate a space before the search starts.
+
+    Together they contain every listed value and both ends of every range.
+    """
     ends = {
         key: [one.low, one.high] if isinstance(one, Range) else one for key, one in space.items()
     }

@@ -30,7 +30,7 @@ MAX_DRAWS = 10
 
 
 class Study:
-    """The sampler and the pruner of one search. Not thread-safe.
+    """Chooses each trial's values, and decides which trials to stop early. Not thread-safe.
 
     Args:
         settings: The search's settings.

@@ -35,7 +35,7 @@ FIXED_KEYS = ("name", "train.max_restarts", *OPERATIONAL_SECTIONS)
 
 
 def override(recipe: Recipe, flags: Mapping[str, object]) -> Recipe:
-    """Return a recipe with some keys replaced; the environment has already been applied to it."""
+    """Return a recipe with the keys in ``flags`` replaced, ignoring environment variables."""
     return load_recipe(recipe.dump_explicit(), flags=flags, environ={}).config
 
 

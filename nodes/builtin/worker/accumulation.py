@@ -29,7 +29,9 @@ from paramserver.training import MicrobatchInfo
 
 
 class Accumulation(NamedTuple):
-    """What the device does with the gradient of one forward and backward pass.
+    """Says how a device adds one pass's gradient to the partial sums of earlier microbatches.
+
+    The device keeps those sums on a stack, and adds them in the order of the reduction tree.
 
     Attributes:
         held: The number of sums on the stack before the pass. Any others have been abandoned.
@@ -44,7 +46,10 @@ class Accumulation(NamedTuple):
 
     @classmethod
     def of(cls, info: MicrobatchInfo) -> Accumulation:
-        """Return the accumulation of a microbatch; see `paramserver.training.task.SummingCompute`."""
+        """Return the additions that follow a microbatch, given its position in the worker's subtree.
+
+        See `paramserver.training.task.SummingCompute`.
+        """
         if info.subtree is None:
             return ALONE
         earlier = info.microbatch - info.subtree.start
@@ -54,7 +59,11 @@ class Accumulation(NamedTuple):
         return cls(held, held + 1 - (earlier + 1).bit_count(), keep=True)
 
     def split(self, passes: int) -> list[Accumulation]:
-        """Return the accumulations of the passes of this microbatch, which are added in sequence."""
+        """Return one accumulation per pass, for a microbatch that is computed in several ``passes``.
+
+        The passes' gradients are summed in sequence, and then added to the earlier microbatches'
+        sums.
+        """
         if passes == 1:
             return [self]
         first, middle = Accumulation(self.held, 0, True), Accumulation(self.held + 1, 1, True)

@@ -104,7 +104,7 @@ class HostVectors:
         return result
 
     def spare_vectors(self) -> int:
-        """Return how many sums the device may hold while it computes a gradient.
+        """Return how many partial sums of gradients the device may keep while it computes another.
 
         The result is 0 if the host is to add the gradients: because the device computes in host memory,
         or because its sums could differ from the host's. The sums may take half of the free memory. The
@@ -116,13 +116,19 @@ class HostVectors:
         return min(engine.free_memory() // 2 // (4 * max(self._model.size, 1)), MAX_SPARE_VECTORS)
 
     def stack_vector(self, level: int) -> Parameters:
-        """Return a vector of the device's stack of sums. Level 0 is a copying device's `result`."""
+        """Return the device vector at ``level`` of the stack of partial sums, allocating it if needed.
+
+        Level 0 is also the vector that `result` returns if the host array cannot be mapped.
+        """
         while len(self._stack) <= level:
             self._stack.append(Parameters(self._model, self._engine.empty((self._model.size,))))
         return self._stack[level]
 
     def add_up(self, accumulation: Accumulation, start: int, stop: int) -> None:
-        """Enqueue the additions of ``accumulation`` for the elements ``[start, stop)``."""
+        """Enqueue the additions that merge a gradient into the partial sums below it on the stack.
+
+        Only the elements ``[start, stop)`` are added.
+        """
         for level in range(accumulation.held, accumulation.held - accumulation.added, -1):
             top, below = (
                 self.stack_vector(at).flat.view(start, (stop - start,)) for at in (level, level - 1)

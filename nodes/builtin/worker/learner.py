@@ -207,7 +207,7 @@ class Learner:
         )
 
     def add_zeros(self, out: Floats, accumulation: Accumulation) -> StepResult:
-        """Accumulate the gradient of a microbatch without examples; the arguments are `gradient`'s."""
+        """Do the accumulation of `gradient` for an empty microbatch, whose gradient is zero."""
         gradient, total = self._gradient_vectors(out, accumulation)
         vectors.fill(self._engine, gradient.flat, 0.0)
         self._host.add_up(accumulation, 0, self._model.size)

@@ -49,7 +49,10 @@ class _Chunk(NamedTuple):
 
 
 class ReadAhead:
-    """Reads the training minibatches of a ``dataset`` without ids, in the order that ``seed`` gives."""
+    """Prefetches consecutive training minibatches on another thread, while the device computes.
+
+    The ``dataset`` must have no ids. ``seed`` determines the order of its examples.
+    """
 
     def __init__(self, dataset: Dataset, seed: int) -> None:
         self._dataset, self._seed = dataset, seed

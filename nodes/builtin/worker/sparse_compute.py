@@ -43,7 +43,7 @@ class SparseModelCompute(ModelCompute):
     _sparse: SparseInput
 
     def initial_weights(self, seed: int) -> Floats:
-        """Return the model's initial weights for a seed, with which it predicts the base rate."""
+        """Return the initial weights, with the output bias set to the best constant prediction."""
         weights = super().initial_weights(seed)
         set_base_rate(weights, self._model, self._dataset, self._class_weights)
         return weights

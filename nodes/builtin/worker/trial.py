@@ -73,7 +73,10 @@ A whole step of it cannot be compared with NumPy's, because a rounding error can
 def choose_device(
     config: DeviceConfig, recipe: Recipe, dataset: Dataset, on_progress: ProgressCallback
 ) -> DeviceInfo:
-    """Return the device that trains a recipe. Only a device other than a CPU needs a trial.
+    """Return the device on which to train a recipe.
+
+    A device other than a CPU must first pass a *device trial*: it computes one step of the model, and
+    the result is checked.
 
     With ``device.select = "auto"``, the result is the best device that passes its trial and is faster
     than the CPU, or else the CPU. ``on_progress`` gets one line about each device that is skipped. Any

@@ -46,7 +46,10 @@ class Batcher:
         return future
 
     async def between_batches(self, call: Callable[[], T]) -> T:
-        """Return the result of a blocking call, during which no request is being computed."""
+        """Run ``call`` on the prediction thread between two batches, and return its result.
+
+        Use it to change the model without affecting a request that is being computed.
+        """
         return await asyncio.get_running_loop().run_in_executor(self._thread, call)
 
     async def run(self) -> None:

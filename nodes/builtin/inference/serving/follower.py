@@ -61,7 +61,9 @@ class _Served(NamedTuple):
 
 
 class Follower:
-    """Takes up the versions of a run. It only reads the run's output, and knows no cluster.
+    """Loads each new version of a follow run into a prediction service, for ``serve --follow``.
+
+    It only reads the run's output, and does not connect to the cluster.
 
     Args:
         output: The run's directory or URL, which need not exist yet.
@@ -110,7 +112,7 @@ class Follower:
             await self.poll()
 
     async def poll(self) -> None:
-        """Take up the newest intact version. After a failure, the service keeps the one that it has.
+        """Switch the service to the newest intact version. If that fails, it keeps its current one.
 
         Raises:
             UserError: The first version has a model that cannot be served.

@@ -78,9 +78,9 @@ class LiveRows:
 class RowDiff:
     """Finds the changes that turn the rows of ``store`` into those of another version.
 
-    No increment leads to a version after a rollback or a restart of the trainer, yet few of its rows
-    differ. Keeping only those saves the memory for a second table. The store may be read meanwhile,
-    but not written.
+    After a rollback or a restart of the trainer, the next version must be read in full, although few
+    of its rows differ. Keeping only those rows avoids a second table in memory. The store may be read
+    meanwhile, but not written.
     """
 
     def __init__(self, store: RowStore) -> None:
@@ -89,7 +89,10 @@ class RowDiff:
         self._changed: list[RowBlock] = []
 
     def compare(self, block: RowBlock) -> None:
-        """Examine the next rows of the other version, which have the store's columns."""
+        """Compare a block of the other version's rows with the store, and keep those that differ.
+
+        The block must have the store's columns; see `LiveRows.narrow`.
+        """
         slots = self._store.find(block.keys)
         self._is_kept[slots] = True
         old, new = self._store.take(slots).view(np.uint32), block.values.view(np.uint32)

@@ -84,7 +84,7 @@ class OnnxGraph:
     def node(
         self, operator: str, operands: Sequence[Operand], outputs: int, **attributes: Any
     ) -> list[Tensor]:
-        """Add a node with several outputs."""
+        """Add an ONNX node with the given number of ``outputs``, and return their names."""
         inputs = [self._tensor(operand) for operand in operands]
         names = [self._internal(operator) for _ in range(outputs)]
         self._nodes.append(helper.make_node(operator, inputs, names, names[0], **attributes))

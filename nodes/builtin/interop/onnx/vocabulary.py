@@ -62,7 +62,10 @@ class Vocabulary:
                 self._add(name, pa.array(values[small]).cast(pa.string()))
 
     def complete(self, data: Sequence[Any], sql: str | None) -> None:
-        """Read ``data``, by default the run's training file, until the id of every row is explained.
+        """Scan ``data`` to find the original value behind each id in the model's sparse tables.
+
+        Ids are hashes, but the ONNX graph looks up the values themselves. By default the run's
+        training file is read.
 
         Raises:
             ModelError: Some ids remain unexplained.

@@ -55,7 +55,7 @@ def _to_path(value: Any) -> Any:
 class SparkEstimator(
     Estimator, OutputParams, HasLabelCol, DefaultParamsReadable, DefaultParamsWritable
 ):
-    """The parameters of `SparkClassifier` and `SparkRegressor`, all optional keyword arguments.
+    """The base class of `SparkClassifier` and `SparkRegressor`. All parameters are optional keywords.
 
     ``fit`` streams the features and the label to the driver's disk, trains on all rows with peers
     that are Spark tasks, and returns a `SparkModel`. It raises the errors of `paramserver.train`.

@@ -57,7 +57,7 @@ class Dense(BaseLayer):
 
     @property
     def multiply_adds(self) -> int:
-        """One multiply-add for each pair of an input and a unit."""
+        """The multiply-adds of one example's forward pass: its input elements times `units`."""
         return math.prod(self.inputs) * self.units
 
     def saved_size(self, rows: int) -> int:

@@ -138,7 +138,7 @@ class BaseLayer(ABC):
 
     @property
     def serial_steps(self) -> int:
-        """The number of parts of a pass that must run one after another, such as time steps."""
+        """The number of stages in a pass that must run in sequence, such as an RNN's time steps."""
         return 1
 
     def saved_size(self, rows: int) -> int:

@@ -267,7 +267,7 @@ class Attention(BaseLayer):
 
     @property
     def multiply_adds(self) -> int:
-        """The multiply-adds of the scores, and of the weighted sum of the values."""
+        """The multiply-adds per example of the attention scores and the weighted sum of the values."""
         return 2 * self.steps**2 * self.units
 
     def saved_size(self, rows: int) -> int:

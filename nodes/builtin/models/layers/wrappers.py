@@ -32,7 +32,7 @@ class Wrapper(BaseLayer):
 
     @property
     def serial_steps(self) -> int:
-        """The wrapped layer's serial steps."""
+        """The number of sequential stages in a pass of the wrapped layer, such as time steps."""
         return self.layer.serial_steps
 
 

@@ -70,7 +70,7 @@ class RecipeSolver:
         self._save = save
 
     def write_state(self, directory: Path) -> None:
-        """Write the state as of the last completed iteration into a folder of opaque files."""
+        """Write the solver's state after its last iteration to ``directory``, for a checkpoint."""
         if self._state is not None:
             self._state.write(directory)
 

@@ -37,13 +37,16 @@ class SolverState:
     found: SolverOutcome
 
     def best_weights(self, table: Floats) -> Floats:
-        """Return the best point so far. The ``table`` may have a trial point of a line search."""
+        """Return the solver's best weights so far, or ``table`` if this state does not have them.
+
+        ``table`` has the weights on the shards, which may only be a trial point of a line search.
+        """
         return self.vectors.get(
             self.values["point"]["position"] if self.values else FIRST_POINT, table
         )
 
     def write(self, folder: Path) -> None:
-        """Write the state into the folder that collects a checkpoint's opaque files."""
+        """Write the state as one file into ``folder``, whose files become part of a checkpoint."""
         known = {
             "solver": json.dumps(self.values),
             "passes": str(self.passes),
