@@ -48,7 +48,7 @@ def summary(
     set_: Sets = None,
     json_: Json = False,
 ) -> None:
-    """Show a model's layers with their shapes and parameter counts, after any pipeline.
+    """Show a model's layers with their shapes and parameter counts, and its preprocessing.
 
     Examples:
         paramserver summary lenet

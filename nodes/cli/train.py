@@ -142,7 +142,7 @@ def train(
 
 
 class Foreground:
-    """Runs a session in the terminal; see `foreground`.
+    """Runs a command's training session in the terminal. Get an instance from `foreground`.
 
     Attributes:
         stack: Contexts that end after the session, and before its result is printed.

@@ -89,7 +89,7 @@ def _has_run(location: Path) -> bool:
 
 
 def finished_result(directory: Path, location: Path, settings: RunSettings) -> Result | None:
-    """Return the result in ``directory`` if its run has finished and ``settings`` ask for no more.
+    """Return the saved result of a finished run, or None if it must be resumed with ``settings``.
 
     ``location`` is where the run is kept: that directory, or the URL from which it was downloaded. If
     the result or the model is lost, the run counts as unfinished. Resuming it writes both again.

@@ -65,10 +65,10 @@ def place_peers(
     *,
     script: bool,
 ) -> Peers:
-    """Return the peers for the ``hosts`` of a survey; see `plan_on_hosts`.
+    """Assign the run's peers to ``hosts`` whose resources are known; see `plan_on_hosts`.
 
-    Unless the user has set a number, each host gets as many workers as it has places, and the run
-    starts with those on the hosts that are ready.
+    Unless the user has set a number, each host gets as many workers as fit on its GPUs, but at least
+    one for each time that it is listed, and the run starts with those on the hosts that are ready.
     """
     cluster = settings.cluster
     driver = _driver_address(settings, hosts)

@@ -105,7 +105,7 @@ class Peers:
 
     @property
     def min_shards(self) -> int:
-        """The number of peers with slices with which the run starts."""
+        """The number of shards with which the run starts. Without dedicated ones, workers count."""
         return len(self.job.commands.keys() - self.workers) or self.min_workers
 
     @property
@@ -142,7 +142,7 @@ def with_peer_per_gpu(settings: Settings) -> Settings:
 
 
 def with_peers(settings: Settings, count: int) -> Settings:
-    """Return the settings with ``count`` peers, which then counts as set explicitly."""
+    """Return a copy of the settings with ``cluster.peers = count``, as if the user had set it."""
     cluster = settings.cluster.model_copy(update={"peers": count})
     return settings.model_copy(update={"cluster": cluster})
 

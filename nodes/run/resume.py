@@ -149,7 +149,7 @@ def _has_counts(flags: Mapping[str, object]) -> bool:
 
 
 def load_resume(checkpoint: Checkpoint, stored: RunSettings, settings: RunSettings) -> Resume:
-    """Return the checkpoint to resume from, with how ``settings`` differ from the ``stored`` ones."""
+    """Return a `Resume` for a checkpoint, which lists the keys that ``settings`` have changed."""
     overrides = tuple(
         f"{key}={new if isinstance(new, str) else json.dumps(new)}"
         for key, _, new in changed_keys(stored.dump(), settings)

@@ -49,7 +49,7 @@ def random_words(seed: int, stream: int, index: int, count: int) -> npt.NDArray[
 def example_words(
     seed: int, stream: int, epoch: int, examples: npt.NDArray[np.int64], count: int
 ) -> npt.NDArray[np.uint32]:
-    """Return ``count`` random words for each example. They do not depend on the other examples.
+    """Return random 32-bit words [examples, count]. No example's words depend on the other examples.
 
     The Philox counter is (example, example's high bits and block, epoch, stream).
     """

@@ -31,7 +31,7 @@ class _Abandoned(BaseException):
 
 
 class SessionRun:
-    """A session with its own event loop, run as the target of a thread.
+    """Runs a `Session` on its own thread and event loop, so that the Python API can block on it.
 
     Attributes:
         outcome: Completes when the session has ended.
