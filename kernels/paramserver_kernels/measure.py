@@ -68,7 +68,7 @@ def measure(engine: Engine) -> Iterator[Measurement]:
 
 
 def measure_layers(engine: Engine) -> Iterator[Measurement]:
-    """Benchmark convolution, attention, layer normalization and softmax, as `measure` does others."""
+    """Benchmark convolution, attention, layer normalization and softmax; see `measure`."""
 
     def rate(family: str, case: str, amount: float, unit: str, *call: Any) -> Measurement:
         seconds = _time_per_call(engine, partial(call[0], *call[1:]))

@@ -43,7 +43,7 @@ NVIDIA_SMI_TIMEOUT = 20.0
 
 
 def allowed_cores() -> set[int]:
-    """Return the cores on which the calling thread may run: all of them, except on Linux."""
+    """Return the cores on which the calling thread may run. Outside Linux, those are all cores."""
     if hasattr(os, "sched_getaffinity"):
         return os.sched_getaffinity(0)
     return set(range(os.cpu_count() or 1))
@@ -62,7 +62,10 @@ def thread_ids() -> set[int]:
 
 
 def lower_thread_priority(niceness: int) -> None:
-    """Raise the calling thread's nice value on Linux. Elsewhere, it belongs to the whole process."""
+    """Add ``niceness`` to the calling thread's nice value on Linux.
+
+    Elsewhere the call does nothing, because it would affect the whole process.
+    """
     if IS_LINUX:
         thread = threading.get_native_id()
         with contextlib.suppress(OSError):
@@ -103,7 +106,9 @@ def gpu_counts() -> dict[str, int]:
 
 
 def find_gpus() -> tuple[str, list[str] | None]:
-    """Return the variable that selects this machine's GPUs, and their names in it; None if unknown.
+    """Return the environment variable that selects this machine's GPUs, and the GPUs' IDs in it.
+
+    An example is ``("CUDA_VISIBLE_DEVICES", ["0", "1"])``. The IDs are None if they are unknown.
 
     The operating system is asked for the GPUs, because the driver imports no framework.
     """
@@ -164,7 +169,7 @@ def kill_group(group: int) -> None:
 
 
 def kill_marked(variable: str, value: str) -> None:
-    """Kill the processes that were started with an environment variable; only Linux lists them."""
+    """Kill every process that was started with ``variable=value`` in its environment; Linux only."""
     for name in os.listdir("/proc") if IS_LINUX else ():
         if name.isdecimal() and f"{variable}={value}" in _read(f"/proc/{name}/environ").split("\0"):
             with contextlib.suppress(OSError):

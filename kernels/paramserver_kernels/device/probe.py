@@ -56,7 +56,7 @@ MAX_LINE_LENGTH = 300
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The result of a probe.
+    """The result of testing an OpenCL driver or device in a child process.
 
     Attributes:
         ok: True if the probe succeeded.
@@ -119,7 +119,7 @@ def faulty_driver_hint() -> str:
 def probe_device(
     info: DeviceInfo, on_progress: ProgressCallback, since: float | None = None
 ) -> ProbeResult:
-    """Return a device's cached probe result, or run a new probe.
+    """Return the result of a device's self-test, from the cache or else from a new child process.
 
     A cached failure is used only if it was recorded at or after the Unix time `since`, which defaults
     to `FAILURE_TTL` seconds ago. Each device has its own cache entry, even among identical devices or
@@ -254,7 +254,9 @@ def run_child(
 
 
 def answer(test: Callable[..., Mapping[str, object]], timeout: float) -> None:
-    """Be the child of `run_child`: call `test` with the command line arguments, and print the result.
+    """In a child process of `run_child`, run `test` and send its result to the parent.
+
+    `test` is called with the command line arguments.
 
     `test` returns fields of `ProbeResult`, or raises DeviceError. This process and its compilers end
     when the parent does, and soon after `timeout` seconds at the latest.

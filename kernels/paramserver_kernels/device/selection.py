@@ -79,10 +79,10 @@ def select_device(
 
 
 def select_cpu(select: str = "auto", target: str | None = None) -> DeviceInfo:
-    """Return the device that computes in host memory beside the one that `select` picks.
+    """Return a device that computes in host memory, even if `select` picks a GPU.
 
-    That is the selected device itself if it is a CPU device or NumPy. Otherwise it is the best working
-    CPU device, or NumPy if there is none. The arguments and errors are as in `select_device`.
+    That is the selected device itself if it is a CPU device or NumPy. Otherwise it is the best
+    working CPU device, or NumPy if there is none. The arguments and errors are as in `select_device`.
     """
     info = select_device(select, target)
     return info if info.is_host else best_cpu(target)

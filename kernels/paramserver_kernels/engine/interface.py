@@ -112,7 +112,8 @@ class OptimizerBackend(Protocol):
 class Engine(Protocol):
     """Runs operations on one device, asynchronously and in order.
 
-    Only the waits block, and copies that exceed the pinned memory of a GPU.
+    Methods only enqueue their work, except for `wait` and `wait_for_copies`. A copy also blocks if it
+    does not fit into a GPU's pinned transfer buffers.
 
     An engine is not thread-safe: concurrent threads must each open their own. Methods raise
     KernelError for invalid shapes or another engine's arrays, and DeviceError if the device fails.

@@ -28,7 +28,7 @@ _BUFFER = (None, np.uint64)
 
 
 class CpuConvolution(ConvolutionKernels):
-    """Launches the kernels of convolution.cl."""
+    """Computes convolutions on a CPU, vectorized over output positions; see convolution.cl."""
 
     FORWARD_KERNEL, GROUPS_PER_TILE = "convolve", 2
 

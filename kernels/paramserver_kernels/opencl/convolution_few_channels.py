@@ -21,7 +21,7 @@ _BUFFER = (None, np.uint64)
 
 
 class FewChannelsConvolution(CpuConvolution):
-    """Launches the kernels of convolution_few_channels.cl.
+    """Computes convolutions with few channels on an AVX-512 CPU; see convolution_few_channels.cl.
 
     The input gradient is inherited from `CpuConvolution`, and uses the kernels of convolution.cl.
     """

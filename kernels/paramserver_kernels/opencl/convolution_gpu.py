@@ -24,7 +24,7 @@ _BUFFER = (None, np.uint64)
 
 
 class GpuConvolution(ConvolutionKernels):
-    """Launches the kernels of convolution_local.cl."""
+    """Computes convolutions on a GPU as implicit matrix products; see convolution_local.cl."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._layouts = LayoutCache(device, 1)

@@ -44,7 +44,7 @@ WORK_ITEMS_PER_UNIT = 8
 
 
 class NhwcConvolution(ConvolutionKernels):
-    """Launches the kernels of convolution_nhwc*.cl."""
+    """Computes convolutions on an AVX-512 CPU, vectorized over filters; see convolution_nhwc.cl."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device

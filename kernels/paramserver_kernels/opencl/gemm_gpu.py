@@ -51,12 +51,19 @@ class GemmGrid(NamedTuple):
 
 
 def slice_size(k: int) -> int:
-    """Return the number of steps in each slice of K but the last, a multiple of `GROUP_SIDE`."""
+    """Return the length of the parts into which split-K divides a GEMM's inner dimension `k`.
+
+    It is a multiple of `GROUP_SIDE`. The last part may be shorter.
+    """
     return max(MIN_SLICE, -(-k // (MAX_SLICES * GROUP_SIDE)) * GROUP_SIDE)
 
 
 def choose_grid(m: int, n: int, k: int) -> GemmGrid:
-    """Return the largest tile that gives enough work-groups, or else the smallest with split-K."""
+    """Choose how an M x N x K matrix product is divided among a GPU's work-groups.
+
+    The result has the largest tile that gives enough work-groups. If none does, it has the smallest
+    tile, and a long K is divided among several work-groups too (split-K).
+    """
     for tile in TILES:
         tiles = -(-m // tile) * -(-n // tile)
         is_mostly_padding = 2 * min(m, n) <= tile
@@ -68,7 +75,7 @@ def choose_grid(m: int, n: int, k: int) -> GemmGrid:
 
 
 class GpuGemm:
-    """Launches the kernels of gemm_local.cl, and compiles each layout and tile size on first use."""
+    """Multiplies matrices on a GPU with gemm_local.cl. Each variant is compiled on first use."""
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device

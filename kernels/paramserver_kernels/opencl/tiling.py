@@ -37,7 +37,10 @@ THREAD_WAKE_CYCLES = 15000
 
 @dataclass(frozen=True)
 class Tile:
-    """A register tile of `rows` rows by `panel` columns (a multiple of 16)."""
+    """The block of a GEMM's output that is kept in registers: `rows` by `panel` columns.
+
+    `panel` is a multiple of 16.
+    """
 
     rows: int
     panel: int

@@ -306,7 +306,7 @@ def batch_normalize_gradient_reference(
     size: int,
     count: float,
 ) -> None:
-    """Compute the gradient with respect to the input."""
+    """Compute the gradient of batch normalization with respect to its input."""
     mean, inv_std = moments[..., None]
     grad = grad_output.reshape(-1, channels, size)
     normalized = (x.reshape(grad.shape) - mean) * inv_std

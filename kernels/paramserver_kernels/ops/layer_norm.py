@@ -116,7 +116,7 @@ def layer_norm_gradient_reference(
     out: np.ndarray,
     columns: int,
 ) -> None:
-    """Compute the gradient with respect to the input."""
+    """Compute the gradient of layer normalization with respect to its input."""
     mean, inv_std = moments[..., None]
     grad, normalized = grad_output * gain, (x - mean) * inv_std
     mean_grad = grad.mean(axis=1, keepdims=True)

@@ -48,7 +48,9 @@ def workspace(engine: Engine, rows: int) -> Array:
 
 @dataclass(frozen=True)
 class Loss:
-    """A loss function. The module docstring describes the arguments with which it is called.
+    """A loss function. Calling it enqueues a minibatch's loss and its gradient.
+
+    The module docstring describes the arguments.
 
     Attributes:
         operation: Computes each example's loss and gradient.

@@ -59,7 +59,10 @@ def max_norm_reference(weights: np.ndarray, out: np.ndarray, rows: int, limit: f
 def max_norm_gradient_reference(
     grad_output: np.ndarray, weights: np.ndarray, out: np.ndarray, rows: int, limit: float
 ) -> None:
-    """For each rescaled column, remove the gradient's radial component and rescale the rest."""
+    """Compute the gradient of `max_norm` in NumPy.
+
+    For each rescaled column, the gradient's radial component is removed, and the rest is rescaled.
+    """
     square, factor = _factors(weights, limit)
     with np.errstate(divide="ignore", invalid="ignore"):
         projection = np.where(

@@ -212,7 +212,7 @@ def l2_normalize_reference(x: np.ndarray, out: np.ndarray, columns: int) -> None
 def l2_normalize_gradient_reference(
     grad_output: np.ndarray, x: np.ndarray, out: np.ndarray, columns: int
 ) -> None:
-    """Remove the component of grad_output parallel to x, and divide by the norm of x."""
+    """Compute the gradient of `l2_normalize`: grad_output's part orthogonal to x, over x's norm."""
     inverse = _inverse_norms(x)
     unit = x * inverse
     projection = (grad_output * unit).sum(axis=1, keepdims=True)
@@ -227,7 +227,7 @@ def row_distances_reference(a: np.ndarray, b: np.ndarray, out: np.ndarray, colum
 def row_distances_gradient_reference(
     grad_output: np.ndarray, a: np.ndarray, b: np.ndarray, out: np.ndarray, columns: int
 ) -> None:
-    """Multiply grad_output by the unit vector from b to a."""
+    """Compute the gradient of `distance`: grad_output times the unit vector from b to a."""
     difference = a - b
     out[...] = difference * (grad_output * _inverse_norms(difference))
 

@@ -267,7 +267,7 @@ def sample_class_reference(
 
 
 def truncated_exponential_mean_reference(x: np.ndarray, out: np.ndarray) -> None:
-    """Compute the mean in closed form, or by its Taylor series near 0."""
+    """Compute the truncated exponential's mean in closed form, or by its Taylor series near 0."""
     a = x.reshape(-1)
     with np.errstate(all="ignore"):
         near = a / 12 - a**3 / 720 + a**5 / 30240
