@@ -51,7 +51,8 @@ class Tallies:
         for key, parent, value, mark in list(_walk(self._root, ())):
             old, old_mark = self._before.get(key, (None, None))
             if isinstance(value, list) and value is old and mark >= old_mark:
-                changes += [(key, True, value[old_mark:])] if mark > old_mark else []
+                if mark > old_mark:
+                    changes.append((key, True, value[old_mark:]))
                 del value[old_mark:]
             elif isinstance(value, list) and key not in self._before:
                 changes.append((key, True, parent.pop(key[-1])))

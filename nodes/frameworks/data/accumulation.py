@@ -45,7 +45,7 @@ class AccumulatingSource:
 
     def __init__(self, source: BatchSource, batches: int) -> None:
         self._source, self._batches = source, batches
-        self.length = source.length and -(-source.length // batches)
+        self.length = None if source.length is None else -(-source.length // batches)
         self.state, self.restore, self.close = source.state, source.restore, source.close
 
     def next(self) -> JoinedBatches | None:

@@ -134,7 +134,8 @@ class BatchSource:
             if self._iterator is None:
                 self._iterator = self._open()
             examples = next(self._iterator, None)
-        self._drawn += examples is not None
+        if examples is not None:
+            self._drawn += 1
         return examples
 
     def _mark(self) -> _Mark:

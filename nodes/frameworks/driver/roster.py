@@ -227,7 +227,8 @@ class Roster:
         known = self.description = self.description or new
         differences = new.identity.differences(known.identity)
         for key in ("framework", "parameters", "microbatches", "rows"):
-            if (own := getattr(new, key)) != (expected := getattr(known, key)):
+            own, expected = getattr(new, key), getattr(known, key)
+            if own != expected:
                 differences.append(f"it has {key} = {own}, and the run has {expected}")
         if differences:
             error = f"the script does not match run {self._run}: {'; '.join(differences)}"
@@ -285,9 +286,11 @@ class Roster:
             self._shown.extend(line.text for line in worker.unshown)
         recurs = self._record_exception(worker, end)
         error = error_class(end.exit_code)(f"{name}: {end.error}")
+        # Before `prepare`, a failure ends the run only if training has not begun.
+        is_fatal = (mistake or recurs) if accepted else self._steps is None
         if not own:
             self._say(f"{name} has left the run: {end.error}")
-        elif mistake or recurs if accepted else self._steps is None:
+        elif is_fatal:
             worker.final, self.error = True, error
         else:
             if worker.worked and now - (worker.accepted_at or 0.0) >= HEALTHY_AFTER:

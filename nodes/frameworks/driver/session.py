@@ -269,7 +269,8 @@ class ScriptSession(Session[ScriptTask]):
             plan = replace(plan, resume=resume)
         plan = self._commit(plan, config.checkpoint)
         counts = [pluralize(description.parameters, "trainable parameter")]
-        counts += [pluralize(len(description.rows), "sparse table")] if description.rows else []
+        if description.rows:
+            counts.append(pluralize(len(description.rows), "sparse table"))
         echo(f"run {run}: {' and '.join(counts)}")
         if checkpoint is not None:
             done = pluralize(checkpoint.run["steps"], "step")
@@ -292,7 +293,8 @@ class ScriptSession(Session[ScriptTask]):
         shared = self._joined or cluster.secret_file is not None or cluster.insecure
         if shared:
             options += join_options(cluster, self._join if self._joined else peer.address)
-            options += ["--insecure"] * cluster.insecure
+            if cluster.insecure:
+                options.append("--insecure")
         anywhere = shared and not is_loopback(split_address(peer.address)[0])
         command = shlex.join(["paramserver", "worker", *options, *self._script])
         return f"on {'any' if anywhere else 'this'} machine with: {command}"

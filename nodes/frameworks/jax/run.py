@@ -105,7 +105,9 @@ class JaxRun(Run):
         self._tree: dict[str, Any] = {"run.state": vars(self.state)}
         for number, one in enumerate(objects):
             label = type(one).__name__
-            self._tree[label + str(number) * (label in self._tree)] = one
+            if label in self._tree:
+                label += str(number)
+            self._tree[label] = one
         self._structures: dict[tuple[str, int], Structure | None] = {}
         self._structure: Structure | None = None
         self._collecting: JaxGradients | None = None
@@ -270,7 +272,8 @@ def _device_name() -> str:
     name = device.device_kind
     if device.platform == "cpu":  # XLA splits its sums by its number of threads
         threads = os.environ.get("PJRT_NPROC") or len(allowed_cores())
-        name = f"CPU, {threads} thread{'s' * (str(threads) != '1')}"
+        noun = "thread" if str(threads) == "1" else "threads"
+        name = f"CPU, {threads} {noun}"
     if chip := apple_chip():
         name = f"{chip} {name}"
     return f"JAX {jax.__version__} on {name}"

@@ -149,11 +149,12 @@ class Changes:
             is_counter = (
                 JAX.is_tensor(old) and not old.ndim and jnp.issubdtype(old.dtype, np.integer)
             )
+            is_additive = role in ("total", "count") if is_metric else is_counter
             if len(values) == 1:
                 new = values[0]
             elif is_kind(variable, "BatchStat") and role in ("mean", "var"):
                 new = mean_of(values, examples)
-            elif role in ("total", "count") if is_metric else is_counter:
+            elif is_additive:
                 start, *ends = jax.device_get([old, *values])
                 new = jnp.asarray(sum((end - start for end in ends), start))
             elif not is_metric and are_equal(values):

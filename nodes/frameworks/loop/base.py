@@ -222,7 +222,9 @@ class RunBase(ABC):
 
     def _note(self, examples: StepExamples | None) -> Any:
         """Return what `_compare` needs from this worker, if the step's ``examples`` are compared."""
-        return examples and (self._script.workers.joined_at, examples.probe(self._seed("probe")))
+        if examples is None:
+            return None
+        return self._script.workers.joined_at, examples.probe(self._seed("probe"))
 
     def _compare(self, notes: dict[str, Any]) -> bool:
         """Return False if a worker has loaded other examples, and leaves; see `Workers.settle`."""

@@ -310,7 +310,8 @@ class LocalRounds:
                 update = self.outer.update(name, change) if role == "trained" else change
                 new = old - update.reshape(old.shape)
             self._run._assign(name, tensor, np.asarray(new, old.dtype))
-        self.outer.rounds += bool(changes)
+        if changes:
+            self.outer.rounds += 1
 
 
 def _means(workers: Sequence[_Sums]) -> dict[str, float]:

@@ -312,7 +312,7 @@ class Run(RunBase):
             script.seed(loop.position)
             source = self._resume_source(loop, data, accumulate, start)
             with contextlib.closing(source) as loop.source:
-                loop.length = source.length and min(source.length, loop.stop)
+                loop.length = None if source.length is None else min(source.length, loop.stop)
                 script.warn_of_lost_variables()
                 while loop.index < start and source.next() is not None:
                     loop.index += 1
@@ -348,10 +348,11 @@ class Run(RunBase):
         self, loop: Loop, source: BatchSource, until: Callable[[], bool]
     ) -> Iterator[Any]:
         script, progress, started = self._script, self._script.progress, time.monotonic()
-        left = source.length and source.length * self._epochs_left - loop.index
-        script.group.report_length(
-            left and progress.steps + left, progress.epochs + self._epochs_left
-        )
+        total_steps = source.length
+        if source.length:
+            left = source.length * self._epochs_left - loop.index
+            total_steps = progress.steps + left if left else 0
+        script.group.report_length(total_steps, progress.epochs + self._epochs_left)
         while loop.index < loop.stop and not until() and (drawn := source.next()) is not None:
             self._in_step, self._passes = True, 0
             script.main.begin_step()
@@ -421,7 +422,8 @@ class Run(RunBase):
 
         def predict(index: int, count: int) -> list[Part]:
             step, offset = first + index // accumulate, index % accumulate * count
-            spans = self._spans(counts := [count] * accumulate)
+            counts = [count] * accumulate
+            spans = self._spans(counts)
             return [
                 Part(part.start - offset, part.stop - offset, part.seed)
                 for i in script.group.share(len(spans))

@@ -101,7 +101,9 @@ class SplitCheck:
                 return Verdict(INCONCLUSIVE, "a microbatch has too few examples to be halved")
             return Verdict()
         verdict = yield from self._try(noise, must_be_finite=is_first)
-        for parts in self._trials[1:] if is_first else ():
+        if not is_first:
+            return verdict
+        for parts in self._trials[1:]:
             if verdict.outcome == PASSED:
                 self._parts = parts
                 self._loaded = [self._body.load(part) for part in parts]

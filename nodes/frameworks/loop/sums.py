@@ -48,7 +48,9 @@ class SubtreeSum:
         stack = self._stacks[index]
         added = self._added[index] = self._added[index] + 1
         is_last = added == self._microbatches
-        for _ in range(len(stack) if is_last else (added & -added).bit_length() - 1):
+        carries = (added & -added).bit_length() - 1  # the number of trailing zero bits
+        merges = len(stack) if is_last else carries
+        for _ in range(merges):
             if (left := stack.pop()) is not None:
                 if callable(left):
                     left = left()
@@ -230,7 +232,9 @@ def add_metrics(
 
     ``sums`` maps each metric's name to its weighted sum and its total weight; see `means_of`.
     """
-    for name, value in means.items() if weight else ():
+    if not weight:
+        return
+    for name, value in means.items():
         total, weights = sums.get(name, (0.0, 0.0))
         sums[name] = total + value * weight, weights + weight
 

@@ -76,7 +76,8 @@ class Workers:
             return None
         size, *pieces = notes[source]
         for start in range(PIECE_BYTES, size, PIECE_BYTES):
-            notes = self.exchange(label, data and data[start : start + PIECE_BYTES])
+            piece = None if data is None else data[start : start + PIECE_BYTES]
+            notes = self.exchange(label, piece)
             if source not in notes:
                 return None
             pieces.append(notes[source])
@@ -93,7 +94,8 @@ class Workers:
             if not (joined := {name: note for name, note in notes.items() if note is not None}):
                 return None
             is_source = oldest(joined) == self.group.name
-            if (data := self.send(label, produce() if produce and is_source else None)) is not None:
+            own = produce() if produce and is_source else None
+            if (data := self.send(label, own)) is not None:
                 return data
 
     def settle(self, joined: Mapping[str, int], older: str, younger: str, reason: str) -> None:

@@ -159,7 +159,8 @@ class FileSelection:
     def _is_candidate(self, entry: os.DirEntry[str]) -> bool:
         if entry.path in self._excluded or _TOOL_FILES.fullmatch(entry.name):
             return False
-        if os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+        is_directory = os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
+        if is_directory:
             return not (is_environment(entry.path) or is_run_directory(entry.path))
         return entry.name.endswith(self._suffix)
 

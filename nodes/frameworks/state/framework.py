@@ -205,7 +205,8 @@ class Generators:
         seeds = seed if isinstance(seed, Seeds) else Seeds(seed, seed, seed)
         random.seed(seeds.python)
         np.random.seed(seeds.numpy % (1 << 32))
-        self._framework.seed_generators(seed := seeds.framework)
+        seed = seeds.framework
+        self._framework.seed_generators(seed)
         for number, one in enumerate(own, 1):
             if isinstance(one, np.random.Generator):
                 one.bit_generator.state = type(one.bit_generator)(seed + number).state

@@ -495,7 +495,8 @@ def export_model(state_file: Path, model_file: Path, metadata: Mapping[str, str]
                 for name, node in zip(names, nodes, strict=True)
                 if isinstance(node, list) and node[0] == "tensor" and isinstance(node[3], str)
             }
-            models[latest] += [(label, found)] if found else []
+            if found:
+                models[latest].append((label, found))
     named = _numbered(models[True] or models[False])
     tensors = {
         f"{label}.{name}" if len(named) > 1 else name: entry

@@ -313,7 +313,8 @@ class Unpacker:
             similar = [one for one in self._templates if self._framework.label(one) == cls]
             into = copy.deepcopy(similar[0]) if similar and kind == "module" else None
         own = None if into is None else self._framework.capture(into)
-        tree = self.unpack(children[0], own and own[1], name, overwrite=True)
+        own_tree = None if own is None else own[1]
+        tree = self.unpack(children[0], own_tree, name, overwrite=True)
         try:
             if self.is_final and into is not None:
                 self._framework.extend(kind, tree, into)

@@ -172,7 +172,8 @@ def hash_sample(tensor: Any, framework: Framework) -> int:
     """Return a hash of evenly spaced elements of a tensor, without copying the whole tensor."""
     for axis in range(tensor.ndim):
         if (stride := math.prod(tensor.shape) // MAX_SAMPLES) > 1:
-            tensor = tensor[(*[slice(None)] * axis, slice(None, None, stride))]
+            earlier_axes = [slice(None)] * axis
+            tensor = tensor[*earlier_axes, ::stride]
     return xxhash.xxh32_intdigest(framework.to_bytes(tensor).data)
 
 

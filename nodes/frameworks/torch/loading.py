@@ -192,7 +192,9 @@ class _Sampled(BatchSource):
         self.keeps = self._always_keeps
 
     def state(self) -> Any:
-        return super().state(), self._last and self._last.probe(0)
+        position = super().state()
+        probe = None if self._last is None else self._last.probe(0)
+        return position, probe
 
     def restore(self, tree: Any) -> None:
         position, probe = tree
@@ -214,7 +216,9 @@ class _Sampled(BatchSource):
         while batch is not None and self._depth and batches <= self._depth:
             parts = self._predict(batch.number, batch.count)
             predicted += [(batch, part, 1) for part in parts if part not in batch.loaded]
-            batch, batches = batch.following, batches + bool(parts)
+            if parts:
+                batches += 1
+            batch = batch.following
         return self._prefetcher.load(request, predicted)
 
     def probe(self, batch: _Indices, seed: int) -> Probe:
@@ -252,7 +256,8 @@ class _Sampled(BatchSource):
             for batch in islice(drawn, self._depth + 1 - len(ahead)):
                 if newest is not None:
                     newest.following = batch
-                ahead.append(newest := batch)
+                newest = batch
+                ahead.append(batch)
             if not ahead:
                 return
             self.keeps = self._always_keeps or bool(self._last and self._last.is_repeated)

@@ -123,7 +123,8 @@ class TorchRun(Run):
         self._names: dict[Any, str] = {}
         for number, one in enumerate(self._objects):
             label = type(one).__name__
-            label += str(number) * (label in modules.values())
+            if label in modules.values():
+                label += str(number)
             if isinstance(one, torch.nn.Module):
                 for name, module in one.named_modules(prefix=label):
                     modules.setdefault(module, name)
@@ -287,7 +288,8 @@ class TorchRun(Run):
         tensors: ModelTensors = {}
         for number, (parameter, name) in enumerate(self._names.items()):
             is_trained = parameter in optimized if groups else parameter.requires_grad
-            name += f" ({number})" * (name in tensors)
+            if name in tensors:
+                name += f" ({number})"
             tensors[name] = parameter, "trained" if is_trained else "averaged"
         for prefix, module in self._modules.items():
             for name, buffer in module.named_buffers(recurse=False):

@@ -199,7 +199,9 @@ class SparseTables:
 
     def report_overflow(self, optimizers: Sequence[Any]) -> None:
         """Make a GradScaler skip the step of each optimizer whose rows have an infinite gradient."""
-        for optimizer in optimizers if self._pending else ():
+        if not self._pending:
+            return
+        for optimizer in optimizers:
             for name in self._pending_in(optimizer):
                 if not np.isfinite(self._pending[name].block.values).all():
                     grads = [p.grad for p in _parameters(optimizer) if p.grad is not None]

@@ -40,8 +40,12 @@ def _device(kind: str) -> str:
 
 def _device_generator() -> Any:
     """Return the accelerator's module, such as ``torch.cuda``, if the script uses the accelerator."""
-    module = (kind := _accelerator()) and torch.get_device_module(kind)
-    return module if module and getattr(module, "is_initialized", lambda: True)() else None
+    if not (kind := _accelerator()):
+        return None
+    module = torch.get_device_module(kind)
+    if hasattr(module, "is_initialized") and not module.is_initialized():
+        return None
+    return module
 
 
 def _plain(name: str) -> str:
@@ -184,7 +188,9 @@ class _Torch(Framework):
         return into
 
     def extend(self, kind: str, tree: Any, into: Any) -> None:
-        for group in tree["param_groups"][len(into.param_groups) :] if kind == "optimizer" else ():
+        if kind != "optimizer":
+            return
+        for group in tree["param_groups"][len(into.param_groups) :]:
             added = [tree["parameters"][index] for index in group["params"]]
             if all(isinstance(one, torch.nn.Parameter) for one in added):  # of a loaded model
                 into.add_param_group({"params": added})
@@ -239,7 +245,8 @@ def _signature(module: Any) -> str:
     tables += [getattr(one, "_backward_hooks", None) for one in module.parameters(recurse=False)]
     hooks = [one for table in tables if table for one in table.items()]
     count = sum(key >= TORCH.first_hook and is_user_defined(hook) for key, hook in hooks)
-    return type(module).__name__ + f" with {count} hooks from the loop" * bool(count)
+    name = type(module).__name__
+    return f"{name} with {count} hooks from the loop" if count else name
 
 
 def attributes_of(module: Any) -> dict[str, Any]:

@@ -198,11 +198,12 @@ class DriverStore:
         try:
             with state.file.open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
-                for offset in () if self.files.shared else range(0, size, PIECE_BYTES):
-                    piece = await asyncio.to_thread(file.read, PIECE_BYTES)
-                    await self.driver.request(
-                        PutState(name, offset, xxh3_64_intdigest(piece)), piece
-                    )
+                if not self.files.shared:
+                    for offset in range(0, size, PIECE_BYTES):
+                        piece = await asyncio.to_thread(file.read, PIECE_BYTES)
+                        await self.driver.request(
+                            PutState(name, offset, xxh3_64_intdigest(piece)), piece
+                        )
             if state.checkpoint:
                 await self.return_outputs()
             await self._poll(PublishState(self.spec.attempt, name, size, state.step, *purposes))

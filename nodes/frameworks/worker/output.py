@@ -73,8 +73,10 @@ class Output:
         As on a terminal, text after a carriage return replaces the line. Moving the cursor up takes the
         last line back, which is how tqdm returns from drawing a nested bar.
         """
+        if not self.recording:
+            return
         rows = self._rows[stream]
-        for piece in filter(None, _MOVES.split(data)) if self.recording else ():
+        for piece in filter(None, _MOVES.split(data)):
             if piece == b"\n":
                 row, rows[-1] = rows[-1], b""
                 del rows[max(len(rows) - 1, 1) :]

@@ -122,7 +122,9 @@ class WorkerPeer:
         self._end, self._ended = end, True
         self.call_soon(self._wake.set)
         cluster, reports = self._membership.config.cluster, -1
-        while self._thread.is_alive() and reports != (reports := self._reports):
+        # Wait for as long as the thread keeps sending reports.
+        while self._thread.is_alive() and reports != self._reports:
+            reports = self._reports
             self._thread.join(cluster.recovery_timeout + 2 * cluster.timeout)
         if self._has_signed_off:
             self.project.hand_over()
@@ -282,7 +284,10 @@ class WorkerPeer:
                 tasks.append(group.create_task(self._drain(peer, ScriptEnd(self._leave_code))))
             if not (speaks := self._speaks):
                 self.output.trim()
-            news = speaks and (self.output or status != (status := self.output.status))
+            news = speaks and bool(self.output)
+            if speaks and not news:
+                previous, status = status, self.output.status
+                news = status != previous
             waiting = self._description is not None and not self._accepted.is_set()
             if woken or news or waiting or self._loop.time() >= due:
                 due = self._loop.time() + POLL_INTERVAL

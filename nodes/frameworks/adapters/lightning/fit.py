@@ -184,7 +184,8 @@ class Fit:
     def _metrics(self) -> Iterator[tuple[str, Any]]:
         """Yield the torchmetrics of the module and of the callbacks, with their names."""
         for label, owner in self._owners.items():
-            for key, value in ({"": owner} if owner is self._module else vars(owner)).items():
+            candidates = {"": owner} if owner is self._module else vars(owner)
+            for key, value in candidates.items():
                 if isinstance(value, torch.nn.Module):
                     yield from (
                         (f"{label}.{key}.{k}", v) for k, v in logs.metrics_of(value).items()

@@ -90,10 +90,12 @@ def prepare(
     names = {cls.__name__ for cls in type(trainer).__mro__}
     if microbatches is None and names & {*COMPARING_TRAINERS}:
         microbatches = batches
+    if microbatches is not None:  # round up to a multiple of the step's batches
+        microbatches = -(-microbatches // batches) * batches
     trainer._declared_weight = loss_weight
     trainer._join = partial(
         torch_run.prepare,
-        microbatches=microbatches and -(-microbatches // batches) * batches,
+        microbatches=microbatches,
         max_microbatch_size=max_microbatch_size,
     )
     # From here on, a worker knows whether it is the main one.
