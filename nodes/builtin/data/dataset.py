@@ -92,13 +92,13 @@ class Dataset:
         middle = f", {validation:,} validation" if validation else ""
         inputs = pluralize(self.features, "feature")
         if (ids := self.schema.ids) is not None:
-            sparse = pluralize(ids.fields, "id field") if ids.fields else "sparse features"
-            inputs = sparse + (
-                f" and {pluralize(self.features, 'dense feature')}" * (self.features > 0)
-            )
+            inputs = pluralize(ids.fields, "id field") if ids.fields else "sparse features"
+            if self.features > 0:
+                inputs += f" and {pluralize(self.features, 'dense feature')}"
+        weights = ", sample weights" if self.train.weighted else ""
         return (
             f"<Dataset {self.name}: {train:,} training{middle} and {test:,} test rows, "
-            f"{inputs}, {pluralize(self.outputs, *nouns)}{', sample weights' * self.train.weighted}>"
+            f"{inputs}, {pluralize(self.outputs, *nouns)}{weights}>"
         )
 
     @property

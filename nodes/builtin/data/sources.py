@@ -172,12 +172,14 @@ def load_dataset(
             be written.
     """
     config = resolve_paths(config)
-    inherited = base and [
-        TypeAdapter(Schema).dump_json(base.schema).decode(),
-        base.keys,
-        base.inputs,
-    ]
+    inherited = None
+    if base is not None:
+        inherited = [TypeAdapter(Schema).dump_json(base.schema).decode(), base.keys, base.inputs]
     preparation = Preparation(base, choose_sparse, set())
+
+    def identify() -> object:
+        files = _identify(config)
+        return None if files is None else [files, inherited]
 
     def prepare() -> Dataset:
         with local_sources(config) as local:
@@ -185,7 +187,7 @@ def load_dataset(
 
     return load_prepared(
         config,
-        lambda: (files := _identify(config)) and [files, inherited],
+        identify,
         prepare,
         preparation.directories,
         choose_sparse=choose_sparse,
@@ -197,7 +199,9 @@ def _identify(config: DataConfig) -> object:
     urls = [path for path in config.paths if isinstance(path, ObjectUrl)]
     if urls and config.sql is None:  # ETags need no download, but a query may name further files
         files = identify_files(path for path in config.paths if not isinstance(path, ObjectUrl))
-        return files and [files, *(Mirror(url).identity for url in urls)]
+        if files is None:
+            return None
+        return [files, *(Mirror(url).identity for url in urls)]
     with local_sources(config) as local:
         return open_source(local.path, local.kind).identify(local)
 

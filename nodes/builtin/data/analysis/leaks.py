@@ -69,7 +69,8 @@ def find_leaks(
         others = {name: values for name, values in numbers.items() if name not in alone}
         formula = _find_formula(others, label, product=False)
         formula = formula or _find_formula(others, label, product=True)
-        leaks += [formula] if formula is not None else []
+        if formula is not None:
+            leaks.append(formula)
     return leaks
 
 
@@ -158,7 +159,14 @@ def _format(terms: Mapping[str, float], *, product: bool) -> str:
     parts = []
     for name, weight in sorted(terms.items(), key=lambda term: term[1] < 0):
         size = f"{abs(weight):.3g}"
-        term = name if size == "1" else f"{name}^{size}" if product else f"{size} * {name}"
-        parts.append(f"{('*/' if product else '+-')[int(weight < 0)]} {term}")
+        if product:
+            operator = "/" if weight < 0 else "*"
+            term = f"{name}^{size}"
+        else:
+            operator = "-" if weight < 0 else "+"
+            term = f"{size} * {name}"
+        if size == "1":
+            term = name
+        parts.append(f"{operator} {term}")
     text = " ".join(parts)
     return f"1 {text}" if text.startswith("/") else text.removeprefix("+ ").removeprefix("* ")

@@ -131,11 +131,12 @@ def _describe_training(
                 continue
             inputs[name] = inferred.input
         columns[name] = ColumnSummary(name, inputs[name].kind, use)
-    for made in pipeline.schemas[-1].values() if pipeline else ():
-        column = columns[made.source]
-        column.features += made.width
-        steps = (vars(step)["type"] for step in made.steps)
-        column.steps = list(dict.fromkeys((*column.steps, *steps)))
+    if pipeline:
+        for made in pipeline.schemas[-1].values():
+            column = columns[made.source]
+            column.features += made.width
+            steps = (vars(step)["type"] for step in made.steps)
+            column.steps = list(dict.fromkeys((*column.steps, *steps)))
     analysis.columns = list(columns.values())
     nested = [n for n in features if n not in inputs and pa.types.is_nested(sample[n].type)]
     if nested:

@@ -118,7 +118,9 @@ def _training(analysis: Analysis, width: int) -> list[str]:
             steps = ", ".join(column.steps) if column.use == "feature" else ""
             groups.setdefault(steps or f"left out ({column.use})", []).append(column.name)
     made = pluralize(analysis.shape[0], "feature") if analysis.shape else "no features"
-    lines = [f"training would make {'ids for a sparse model, and ' * analysis.sparse}{made}:"]
+    if analysis.sparse:
+        made = f"ids for a sparse model, and {made}"
+    lines = [f"training would make {made}:"]
     for steps, names in groups.items():
         lines += _wrap(f"  {steps}: {join_first(names, 20)}", width)
     return lines

@@ -52,7 +52,9 @@ def load_mnist(config: DataConfig, base: Pretrained | None = None) -> Dataset:
     shape: tuple[int, ...] = ()
     for images, labels in zip(files[::2], files[1::2], strict=True):
         x, y = read_idx(images, 3), NamedArray(str(labels), read_idx(labels, 1))
-        if x.shape[1:] != (shape := shape or x.shape[1:]):
+        if not shape:
+            shape = x.shape[1:]
+        elif x.shape[1:] != shape:
             raise DataError(f"{images}: image size differs from the training images")
         splits.append(attach_labels(flatten_rows(str(images), x), y, digits))
     pixels = config.rescale_pixels is not False

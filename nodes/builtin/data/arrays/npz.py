@@ -102,9 +102,18 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         if reshaped or resized:
             raise DataError(f"{location}: example or target shape differs from {x.location}")
     pixels = config.rescale_pixels
-    if pixels is None and (pixels := looks_like_pixels(x.values)):
-        echo(f"{x.location} looks like images: dividing by 255 unless data.rescale_pixels = false")
-    names = encoder.names if encoder is not None else columns if config.task == "multilabel" else ()
+    if pixels is None:
+        pixels = looks_like_pixels(x.values)
+        if pixels:
+            echo(
+                f"{x.location} looks like images: dividing by 255 unless data.rescale_pixels = false"
+            )
+    if encoder is not None:
+        names = encoder.names
+    elif config.task == "multilabel":
+        names = columns
+    else:
+        names = ()
     return assemble(
         config.path.stem,
         config,
@@ -362,10 +371,15 @@ def _check_rows(location: str, array: npt.NDArray[Any]) -> None:
         raise DataError(f"{location} contains strings, expected numbers")
     if array.ndim < 1 or not array.size:
         raise DataError(f"{location} has shape {list(array.shape)} and contains no rows")
-    for start, part in chunks(array) if array.dtype.kind == "f" else ():
+    if array.dtype.kind != "f":
+        return
+    for start, part in chunks(array):
         if not (fits := fits_float32(part)).all():
             row, *column = np.argwhere(~fits)[0].tolist()
-            in_column = f", column {column[0] if len(column) == 1 else column}" if column else ""
+            in_column = ""
+            if column:
+                index = column[0] if len(column) == 1 else column
+                in_column = f", column {index}"
             raise DataError(
                 f"{location}, row {start + row}{in_column}: {part[row, *column]!s} is not a finite "
                 "float32"

@@ -122,7 +122,8 @@ class Split:
             number = int(numbers[positions[0]])
             parts.append(self._block(number)[indices[positions] - self._starts[number]])
         inverse = np.argsort(order)
-        if (ids := self._decode_all(parts, x, y, w) if self._schema.ids else None) is None:
+        ids = self._decode_all(parts, x, y, w) if self._schema.ids else None
+        if ids is None:
             return self._decode(Block.concatenate(parts)[inverse], x, y, w)
         x[...], y[...] = x[inverse], y[inverse]
         if w is not None:
@@ -184,10 +185,10 @@ class Split:
     ) -> IdBatch | None:
         done, batches = 0, []
         for rows in parts:
-            span = slice(done, done := done + len(rows))
-            if (
-                ids := self._decode(rows, x[span], y[span], w if w is None else w[span])
-            ) is not None:
+            span = slice(done, done + len(rows))
+            done = span.stop
+            ids = self._decode(rows, x[span], y[span], None if w is None else w[span])
+            if ids is not None:
                 batches.append(ids)
         return None if self._schema.ids is None else IdBatch.concatenate(batches)
 

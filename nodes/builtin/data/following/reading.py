@@ -32,7 +32,8 @@ def watch(config: DataConfig, follow: FollowConfig) -> Watcher:
     """
     path = resolve_paths(config).path
     assert path is not None  # checked by `Recipe`
-    if glob.has_magic(path.key) if isinstance(path, ObjectUrl) else not path.is_dir():
+    is_folder = not glob.has_magic(path.key) if isinstance(path, ObjectUrl) else path.is_dir()
+    if not is_folder:
         raise DataError(
             f"{path}: --follow needs an existing folder, or a prefix in an object store"
         )

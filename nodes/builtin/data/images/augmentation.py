@@ -37,7 +37,8 @@ def with_augmentation(dataset: Dataset, config: AugmentConfig) -> Dataset:
 
     def augment_rows(x: Floats, seed: int, epoch: int, examples: npt.NDArray[np.int64]) -> None:
         for start, shape in spans:
-            images = x[:, start : start + math.prod(shape)].reshape(len(x), *(1, *shape)[-3:])
+            with_channels = (1, *shape) if len(shape) == 2 else shape
+            images = x[:, start : start + math.prod(shape)].reshape(len(x), *with_channels)
             augment(images, config, seed, epoch, examples)
 
     return replace(dataset, augment=augment_rows)

@@ -129,7 +129,8 @@ def _pixels(image: Any) -> Pixels:
             raise UnreadableError("has pixels that are NaN or infinite")
         return values
     mode = "L" if image.mode in ("1", "L", "LA", "La") else "RGB"
-    mode += "A" if image.has_transparency_data else ""
+    if image.has_transparency_data:
+        mode += "A"
     return np.atleast_3d(np.asarray(image if image.mode == mode else image.convert(mode)))
 
 

@@ -159,8 +159,10 @@ class ImageFormat(Section):
         parts = [
             f"decode {self.frames} frames as {colors}" if self.frames else f"decode as {colors}"
         ]
-        parts[0] += " with more than 8 bits" if self.deep else ""
-        parts[0] += f" on gray level {self.background}" if self.background != 255 else ""
+        if self.deep:
+            parts[0] += " with more than 8 bits"
+        if self.background != 255:
+            parts[0] += f" on gray level {self.background}"
         for edit in self.edits:
             result = edit.direction if isinstance(edit, FlipImage) else f"to {list(edit.size)}"
             parts.append(f"{edit.type} {result}")

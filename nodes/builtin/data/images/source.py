@@ -199,11 +199,12 @@ def model_format(path: Path, schema: Schema) -> ImageFormat:
     """
     if schema.image is not None:
         return schema.image
-    channels, height, width = (1, 1, *schema.shape)[-3:]
+    channels = schema.shape[0] if len(schema.shape) == 3 else 1
     if len(schema.shape) not in (2, 3) or channels not in (1, 3) or schema.transform.scale == 1:
         raise DataError(
             f"{path}: the model was not trained on images: pass data in its training format"
         )
+    height, width = schema.shape[-2:]
     return ImageFormat(
         channels=3 if channels == 3 else 1, edits=(ResizeImage(size=(height, width)),)
     )

@@ -239,8 +239,10 @@ class FittedPipeline(Section):
     @property
     def ids(self) -> IdSchema | None:
         """The schema of the ids that the pipeline produces for a sparse model; None for a dense one."""
+        if not self.sparse:
+            return None
         fixed = len(self.fields) == len(self.id_columns)
-        return IdSchema(len(self.fields) if fixed else None) if self.sparse else None
+        return IdSchema(len(self.fields) if fixed else None)
 
     @property
     def dense_width(self) -> int:

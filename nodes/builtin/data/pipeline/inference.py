@@ -144,7 +144,9 @@ def infer_formats(
 def _find_misfits(parsers: list[Input], batches: Iterable[pa.RecordBatch]) -> dict[str, pa.Array]:
     """Return up to `MAX_EXAMINED` distinct strings that do not parse, for each column that has any."""
     misfits: dict[str, pa.Array] = {}
-    for batch in batches if parsers else ():
+    if not parsers:
+        return misfits
+    for batch in batches:
         for parser in parsers:
             try:
                 parser.read(batch[parser.name], ValueCounts())
@@ -380,6 +382,9 @@ def _is_text(name: str, strings: pa.Array, *, unique: bool) -> bool:
     """Return True if distinct strings are free text, as opposed to names, codes or categories."""
     words = pc.mean(pc.count_substring_regex(strings, rf"{UNSPACED_SCRIPTS}|\S*\pL\S*")).as_py()
     capitalized = pc.mean(pc.count_substring_regex(strings, r"\S*\p{Lu}\S*")).as_py()
-    if capitalized > 0.8 * words and words < (6 if "name" in name.lower() else 2.5):
+    max_name_words = 6 if "name" in name.lower() else 2.5
+    if capitalized > 0.8 * words and words < max_name_words:
         return False
-    return bool(words >= 1.5 if unique else words >= 4 and len(strings) > 5 * FEW_VALUES)
+    if unique:
+        return bool(words >= 1.5)
+    return bool(words >= 4 and len(strings) > 5 * FEW_VALUES)

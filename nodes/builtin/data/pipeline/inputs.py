@@ -233,7 +233,10 @@ class Input(Section):
         """
         if self.zones:
             zones = find_zones(dates)
-            known = pc.is_in(zones, pa.array([*self.zones, *[cells.ANY_ZONE] * any(self.zones)]))
+            accepted = list(self.zones)
+            if any(self.zones):
+                accepted.append(cells.ANY_ZONE)
+            known = pc.is_in(zones, pa.array(accepted))
             if cells.ANY_ZONE in self.zones:
                 known = pc.or_(known, pc.not_equal(zones, ""))
             if (other := ~cells.to_mask(known) & ~np.isnan(seconds)).any():

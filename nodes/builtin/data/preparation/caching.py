@@ -78,7 +78,8 @@ def load_prepared(
                 )
             further = {path: _identify_entries(path) for path in directories}
             record = json.dumps({"name": dataset.name, "notes": notes, "directories": further})
-            for sparse in [None, dataset.schema.ids is not None] if choose_sparse else [asked]:
+            choices = [None, dataset.schema.ids is not None] if choose_sparse else [asked]
+            for sparse in choices:
                 cache.remember(key(sparse), dataset.fingerprint(), record.encode())
     dataset.store.fetch = _Rebuild(dataset.name, cache.path(dataset.fingerprint()), prepare)
     return dataset

@@ -140,7 +140,9 @@ def _read_header(location: str, file: IO[bytes]) -> tuple[tuple[int, ...], bool,
     if dtype.kind == "c":
         raise DataError(f"{location} contains complex numbers, expected real numbers")
     if dtype.kind in _UNSUPPORTED_KINDS:
-        hint = ": save it with .astype(float), or labels with .astype(str)" * (dtype.kind == "O")
+        hint = ""
+        if dtype.kind == "O":
+            hint = ": save it with .astype(float), or labels with .astype(str)"
         raise DataError(
             f"{location} contains {_UNSUPPORTED_KINDS[dtype.kind]}, expected numbers{hint}"
         )

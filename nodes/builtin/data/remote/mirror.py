@@ -125,7 +125,8 @@ class Mirror:
                 for future in [pool.submit(download, item) for item in objects]:
                     while True:
                         done = wait((future,), REDRAW_INTERVAL).done
-                        progress.advance(new := received // 10**6 - shown)
+                        new = received // 10**6 - shown
+                        progress.advance(new)
                         shown += new
                         if done:
                             break

@@ -189,11 +189,12 @@ def _chains(base: Pretrained, config: DataConfig, columns: Sequence[str]) -> dic
 
 def _steps(steps: Iterable[Mapping[str, Any]], names: Sequence[str]) -> list[dict[str, Any]]:
     """Return the steps of `data.pipeline`, as JSON, that may apply to one of the columns ``names``."""
-    return [
-        {**step, "columns": None}
-        for step in steps
-        if any(n == p or fnmatchcase(n, p) for p in step.get("columns") or ["*"] for n in names)
-    ]
+    applicable = []
+    for step in steps:
+        patterns = step.get("columns") or ["*"]
+        if any(name == one or fnmatchcase(name, one) for one in patterns for name in names):
+            applicable.append({**step, "columns": None})
+    return applicable
 
 
 def _by_column(pipeline: FittedPipeline) -> dict[str, Chain]:

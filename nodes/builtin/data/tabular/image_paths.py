@@ -81,7 +81,12 @@ class ImagePaths:
                 self.directories.add(os.path.dirname(beside))
                 if not is_beside:  # kept relative: a later run may have another current directory
                     self.directories.add(os.path.dirname(name) or os.curdir)
-            paths.append(None if not cell else os.path.abspath(name) if is_here else beside)
+            if not cell:
+                paths.append(None)
+            elif is_here:
+                paths.append(os.path.abspath(name))
+            else:
+                paths.append(beside)
         return paths
 
 

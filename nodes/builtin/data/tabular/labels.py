@@ -122,7 +122,8 @@ def find_classes(
 def _first_row(data: ParsedRows, name: str, text: str) -> int:
     start = 0
     for batch in data.batches():
-        if (row := pc.index(_items(column := batch[name]), text).as_py()) >= 0:
+        column = batch[name]
+        if (row := pc.index(_items(column), text).as_py()) >= 0:
             return start + int(_item_rows(column)[row])
         start += len(batch)
     raise ValueError(f"{text!r} is not in column {name!r}")

@@ -156,7 +156,8 @@ def _array_columns(source: TabularData, columns: list[str], features: int) -> Ta
     if not columns:
         names = tuple(map(str, range(features + 1)))
         return TabularSchema("", names[:-1], names, names[-1:], named=False)
-    label = ["", *(name for name in source.names if name not in columns)][-1]
+    others = [name for name in source.names if name not in columns]
+    label = others[-1] if others else ""
     return TabularSchema("", tuple(columns), (*columns, label), (label,))
 
 

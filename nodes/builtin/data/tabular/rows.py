@@ -259,7 +259,8 @@ class RowReader:
             chunk, keys = self._valid(chunk, column.read)
             chunk = self._require(chunk, np.isnan(keys), column.unit, column.input.name)
         # Rows are left out before they are assigned to a split, and before the pipeline is fitted.
-        for name in self._features if self._skip or self._missing != "impute" else ():
+        checked = self._features if self._skip or self._missing != "impute" else ()
+        for name in checked:
             mask = chunk.batch[name].is_null().to_numpy(zero_copy_only=False)
             if name in self._parsers:
                 chunk, mask = self._valid(chunk, partial(_find_missing, self._parsers[name]))

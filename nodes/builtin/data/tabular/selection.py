@@ -265,20 +265,22 @@ def _match_positions(
     expected = list(known.columns)
     layout, weights = known.layout, match_weights(data, known)
     # Unless the user names the label, a further column could be either the label or the weights.
-    extra = len(known.labels) + bool(weights or (known.sample_weight and label is None))
+    extra = len(known.labels)
+    if weights or (known.sample_weight and label is None):
+        extra += 1
     if len(data.names) == len(expected) < len(layout):
         layout = expected
     if len(data.names) not in (len(layout), len(layout) + extra):
         note = " (including those left out in training)" if len(layout) > len(expected) else ""
         listed = f": {list_names(layout)}" if known.named else ""
-        optional = (
-            f"{n} optional label columns"
-            if (n := len(known.labels)) > 1
-            else "an optional label column"
-        )
+        optional = "an optional label column"
+        if len(known.labels) > 1:
+            optional = f"{len(known.labels)} optional label columns"
+        if extra > len(known.labels):
+            optional += " with the weights"
         raise DataError(
             f"{data.name}: has {pluralize(len(data.names), 'column')}, but the model expects "
-            f"{len(layout)}{note}, plus {optional}{' with the weights' * (extra > n)}{listed}"
+            f"{len(layout)}{note}, plus {optional}{listed}"
         )
     found: tuple[str, ...] = ()
     if len(data.names) > len(layout):

@@ -120,9 +120,10 @@ def _to_frame(data: Any, schema: Schema, options: InputOptions) -> tuple[Any, In
         x = matrix_to_arrow(x, sparse[0])
     elif not is_frame(x):
         x = rows_to_columns(x, known)
-    for column in sparse if isinstance(x, Mapping) else ():
-        if isinstance(rows := x.get(column), list):
-            x = {**x, column: sparse_rows(column, rows)}
+    if isinstance(x, Mapping):
+        for column in sparse:
+            if isinstance(rows := x.get(column), list):
+                x = {**x, column: sparse_rows(column, rows)}
     if y is None:
         return x, options
     names = known.labels if known.named else ("label",)

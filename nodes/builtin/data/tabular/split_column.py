@@ -162,7 +162,9 @@ class ColumnSplitter:
         keys, counts = np.unique(np.concatenate(sample), return_counts=True)
         below, end = np.concatenate([[0], np.cumsum(counts)]), len(keys)
         test = config.test if config.test_path is None else 0.0
-        if end < (needed := 1 + bool(test) + bool(config.validation)):
+        held_out = [fraction for fraction in (test, config.validation) if fraction]
+        needed = 1 + len(held_out)
+        if end < needed:
             raise EmptySplit(
                 f"{name}: data.split_by_{column.unit}: column {column.input.name!r} has only "
                 f"{pluralize(end, f'distinct {column.unit}')}, too few for {needed} splits"

@@ -108,7 +108,9 @@ class Query:
     def categorical(self) -> set[str]:
         """The columns that an input declares as categories, unless the query changes them."""
         declared = {name for source in self._sources.values() for name in source.categorical}
-        return declared and declared - self.changed
+        if not declared:  # `changed` would run the query
+            return declared
+        return declared - self.changed
 
     def scan(
         self, columns: Sequence[str], reject: Reject, exact: Collection[str]
@@ -363,5 +365,6 @@ def _nodes(tree: Any) -> Iterator[dict[str, Any]]:
     if isinstance(tree, dict):
         yield tree
         tree = list(tree.values())
-    for child in tree if isinstance(tree, list) else ():
-        yield from _nodes(child)
+    if isinstance(tree, list):
+        for child in tree:
+            yield from _nodes(child)

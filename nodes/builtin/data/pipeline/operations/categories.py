@@ -111,8 +111,11 @@ class OneHot(Operation):
     @override
     def feature_names(self) -> list[str]:
         names = [f"{self.output}={category}" for category in self.categories]
-        names += [f"{self.output}:other"] * self.other
-        return names + [f"{self.output}:missing"] * self.missing
+        if self.other:
+            names.append(f"{self.output}:other")
+        if self.missing:
+            names.append(f"{self.output}:missing")
+        return names
 
     @override
     def apply(self, value: Strings | Tokens | Doubles, report: ValueCounts) -> list[Value]:

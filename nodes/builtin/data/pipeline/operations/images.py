@@ -105,7 +105,8 @@ class Normalize(Operation):
         """Decode the column's image files, apply all image steps, and return the normalized pixels."""
         x = np.zeros((len(value.sources), self.width), np.float32)
         rows = np.flatnonzero([source is not None for source in value.sources])
-        pixels, problems = self.format.read(sources := value.present)
+        sources = value.present
+        pixels, problems = self.format.read(sources)
         if problems:
             files = [source if isinstance(source, str) else "" for source in sources]
             named = [(files[index], problem) for index, problem in problems.items()]

@@ -150,9 +150,10 @@ def cast_numbers(cells: pa.Array, *, integers: bool) -> pa.Array | None:
     if len(cells) > PROBED_CELLS and cast_numbers(cells[:PROBED_CELLS], integers=False) is None:
         return None
     integers = integers and not any(contains(cells, one) for one in ".xX")  # 0x1F is a code
+    targets = (_TO_INTEGERS, _TO_FLOATS) if integers else (_TO_FLOATS,)
     for cleaned in (False, True):
         cells = without_missing(cells) if cleaned else cells
-        for target in (_TO_INTEGERS, _TO_FLOATS) if integers else (_TO_FLOATS,):
+        for target in targets:
             with contextlib.suppress(pa.ArrowInvalid):
                 return pc.call_function("cast", [cells], target)
     return None

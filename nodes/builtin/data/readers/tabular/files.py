@@ -127,7 +127,8 @@ class Files:
         pairs = (name.split("=", 1) for name in folders if "=" in name)
         keys = {unquote(key): unquote(value) for key, value in pairs}
         if first is not None:
-            config = options.config.model_copy(update={"header": first.named and "auto"})
+            header = "auto" if first.named else False
+            config = options.config.model_copy(update={"header": header})
             expected = [name for name in first.names if name not in keys]
             options = replace(options, config=config, expected=expected)
         part = _READERS[kind](file, options)

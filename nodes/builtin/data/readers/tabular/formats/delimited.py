@@ -132,7 +132,9 @@ class CsvFile:
         done, is_wide = 0, len(self.names) > database.WIDE_COLUMNS
         if self._regular and not is_wide:
             with self._as_utf8() as path:
-                for numbers in (floats, ()) if floats else ((),):
+                # If parsing some columns as floats fails, the next attempt reads all as text.
+                attempts = [floats, ()] if floats else [()]
+                for numbers in attempts:
                     with contextlib.suppress(duckdb.Error):
                         for batch in self._parse(path, self._dialect.skip_lines, done, numbers):
                             if any(map(self._is_suspect, batch.columns)):

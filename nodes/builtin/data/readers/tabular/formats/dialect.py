@@ -95,7 +95,9 @@ def sniff_dialect(
     named, ambiguous_row = config.header is True, False
     if config.header == "auto":
         named, ambiguous_row = detect_header(first, below, names)
-    columns = len(first) - (trailing_delimiter and not first[-1].strip())
+    columns = len(first)
+    if trailing_delimiter and not first[-1].strip():
+        columns -= 1
     return CsvDialect(
         delimiter,
         config.decimal or _find_decimal(below or [first], delimiter),
