@@ -110,7 +110,7 @@ class RunOptions(LaunchOptions):
         return super().flags() | {
             "train.microbatches": self.microbatches,
             "cluster.zookeeper.address": self.zookeeper,
-            "cluster.secret_file": self.secret_file and str(self.secret_file),
+            "cluster.secret_file": None if self.secret_file is None else str(self.secret_file),
         }
 
     def check_shards(self, settings: RunSettings) -> None:

@@ -121,7 +121,8 @@ def train(
             resumed = stored_recipe(checkpoint) if checkpoint is not None else None
             with interruptible():  # a follow run waits here for its first file
                 config = load_recipe(str(recipe), sets=sets, flags=flags, resumed=resumed).config
-            checkpoint = checkpoint and match_recipe(checkpoint, config)
+            if checkpoint is not None:
+                checkpoint = match_recipe(checkpoint, config)
         given.check_shards(config)
         check_no_counts(flags, config, given.join)
         session = TrainingSession(result, output=target, join=given.join, checkpoint=checkpoint)

@@ -280,7 +280,8 @@ class _Upload:
                     advice = f"to keep them, run `{command} OTHER_URL`"
                     raise LockLost(f"{error}; the files are in {directory}: {advice}") from None
                 except NotReady as error:
-                    if done != (done := (len(self._uploaded), self.log.newest)):
+                    previous, done = done, (len(self._uploaded), self.log.newest)
+                    if done != previous:
                         since = time.monotonic()
                     if time.monotonic() - since > timeout:
                         reason = str(error)

@@ -176,8 +176,9 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
     """
     stored = stored_recipe(checkpoint)
     if stored.follow.enabled != recipe.follow.enabled:  # many inferred keys then differ too
+        started = "without" if recipe.follow.enabled else "with"
         raise ConfigurationError(
-            f"--follow: the run in this output was started with{'out' * recipe.follow.enabled} it, "
+            f"--follow: the run in this output was started {started} it, "
             "which cannot change: choose another --output"
         )
     check_fixed_keys(stored.dump(), recipe)

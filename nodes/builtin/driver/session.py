@@ -292,9 +292,11 @@ class TrainingSession(Session[RecipeTask]):
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
         tables = len(model.sparse_tables)
         size = pluralize(model.size - model.state, "parameter")
-        size += f" and {pluralize(tables, 'sparse table')}" if tables else ""
+        if tables:
+            size += f" and {pluralize(tables, 'sparse table')}"
         method: str = "diloco" if recipe.mode == "diloco" else recipe.consistency
-        method += f" with {recipe.train.compression}" if recipe.train.compression else ""
+        if recipe.train.compression:
+            method += f" with {recipe.train.compression}"
         first = f", the first {before} for pretraining" if before else ""
         length = pluralize(epochs, "epoch") + first
         if recipe.follow.enabled:

@@ -266,12 +266,13 @@ def deserialize_state(data: bytes, schema: Schema) -> MetricState:
 def _matches_schema(state: MetricState, schema: Schema) -> bool:
     classes = schema.outputs if schema.task != "regression" else 0
     multilabel = schema.task == "multilabel"
+    label_shape = (classes,) if multilabel else ()
     arrays = state.pairs, state.counts, state.labels, state.weight_keys, state.weight_sums
     kinds = [array.dtype.str for array in (*arrays, state.scores, state.weights)]
     return bool(
         kinds == ["<i8", "<i8", "<i4", "<i8", "<i8", "<f4", "<f4"]
-        and (state.pairs.ndim, state.labels.ndim) == (1, 1 + multilabel)
-        and state.labels.shape[1:] == (classes,) * multilabel
+        and (state.pairs.ndim, state.labels.ndim) == (1, 1 + len(label_shape))
+        and state.labels.shape[1:] == label_shape
         and len(state.sums) == (2 if classes else 4 * schema.outputs) + 1
         and state.pairs.shape == state.counts.shape
         and ((state.pairs >= 0) & (state.pairs < classes * (4 if multilabel else classes))).all()

@@ -132,7 +132,12 @@ def export_onnx(
     from nodes.builtin.interop.onnx.export import to_onnx
 
     trained = model if isinstance(model, TrainedModel) else load(model)
-    sources = data if isinstance(data, list) else [] if data is None else [data]
+    if isinstance(data, list):
+        sources = data
+    elif data is None:
+        sources = []
+    else:
+        sources = [data]
     exported = to_onnx(trained, preprocessing=preprocessing, data=sources, sql=sql)
     write_atomic(path, exported.SerializeToString())
     signature = []

@@ -84,9 +84,12 @@ class Estimator(BaseEstimator):
         """Record the columns of the training data, and return it as `paramserver.train` takes it."""
         self.__dict__.pop("model_", None)  # a failed fit must not leave the model of other columns
         validate_data(self, X, y, skip_check_array=True)
-        self._input = (
-            "frame" if hasattr(X, "columns") else "sparse" if is_sparse_matrix(X) else "array"
-        )
+        if hasattr(X, "columns"):
+            self._input = "frame"
+        elif is_sparse_matrix(X):
+            self._input = "sparse"
+        else:
+            self._input = "array"
         if self._input != "frame":
             X = check_array(X, input_name="X", estimator=self, **_ARRAYS)
         if is_sparse_matrix(y):  # as `MultiLabelBinarizer` can return it

@@ -183,7 +183,8 @@ class GraphBuilder:
                 last = self.build(scope, config)
             except KernelError as error:
                 raise ModelError(f"{where}: {error}") from None
-            self.layer_index += config.type != "block"
+            if config.type != "block":
+                self.layer_index += 1
             sources[name] = last
         return sources
 

@@ -307,7 +307,8 @@ class Model:
         for (layer_index, weights), tensors in zip(groups, self.vertex_tensors, strict=True):
             for weight, tensor in zip(weights, tensors, strict=True):
                 index = layer_index | random_count[layer_index] << 32
-                random_count[layer_index] += weight.fans is not None
+                if weight.fans is not None:
+                    random_count[layer_index] += 1
                 values = initialize(weight, init, scale, seed, index)
                 flat[tensor.span] = values.reshape(-1)
         return flat

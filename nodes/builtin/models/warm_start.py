@@ -126,7 +126,12 @@ def warm_start(
             "file, so a layer that reads the embeddings by position must adapt"
         )
     if axes and (new := [repr(name) for name in classes if name not in known]):
-        noun = "characters" if model.positions > 1 else "outputs" if reconstructs else "classes"
+        if model.positions > 1:
+            noun = "characters"
+        elif reconstructs:
+            noun = "outputs"
+        else:
+            noun = "classes"
         text += f"; new {noun}: {join_first(new, MAX_LISTED_NAMES)}"
     reordered = not axes and any(known.get(name, i) != i for i, name in enumerate(classes))
     if reordered:
@@ -134,7 +139,8 @@ def warm_start(
             "; the classes are in another order than in that file, and are matched by position, "
             "because the output layer is not dense"
         )
-    if differences := _scaled_differently(base, schema) if base is not None else []:
+    differences = [] if base is None else _scaled_differently(base, schema)
+    if differences:
         text += (
             f"; the {' and the '.join(differences)} are scaled differently than in that file, so "
             "training does not start from its predictions"
@@ -270,8 +276,12 @@ def _scaled_differently(base: Schema, schema: Schema) -> list[str]:
         features = base.tabular is None and base.features != schema.features
     else:  # a `Dataset` that was prepared without the model
         features = base.tabular is None or base.tabular.pipeline != schema.tabular.pipeline
-    targets = base.task == schema.task and base.target != schema.target
-    return ["features"] * features + ["targets"] * targets
+    differences = []
+    if features:
+        differences.append("features")
+    if base.task == schema.task and base.target != schema.target:
+        differences.append("targets")
+    return differences
 
 
 def _format_layers(names: list[str]) -> str:

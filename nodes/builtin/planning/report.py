@@ -79,7 +79,7 @@ class PlanReport:
             "configured": self._option(plan.configured),
             "options": [self._option(option) for option in plan.options],
             "unusable": planner.variants.unusable,
-            "best": plan.best and self._option(plan.best),
+            "best": None if plan.best is None else self._option(plan.best),
             "alternatives": [{"change": a, **self._option(b)} for a, b in plan.alternatives],
             "command": self.command,
             "notes": list(self._notes()),
@@ -127,7 +127,8 @@ class PlanReport:
         rows = [HEADER, ("one machine", *_cells(plan.one_machine, 1.0))]
         for name, option in named:
             cells = _cells(option.prediction, plan.speedup(option))
-            rows.append((name + "*" * option.too_short, *cells))
+            label = f"{name}*" if option.too_short else name
+            rows.append((label, *cells))
         return format_columns(rows, "<>>>>><")
 
     def _sizes(self) -> list[str]:

@@ -77,8 +77,12 @@ def find_variants(recipe: Recipe, dataset: Dataset) -> Variants:
     """
     spec = spec_of(recipe, dataset, {})
     if not is_predictable(spec):
-        what = f'mode "{recipe.mode}" in {recipe.consistency.upper()}'
-        what = "sparse layers" if spec.table.rows else "train.solver" if spec.uses_solver else what
+        if spec.table.rows:
+            what = "sparse layers"
+        elif spec.uses_solver:
+            what = "train.solver"
+        else:
+            what = f'mode "{recipe.mode}" in {recipe.consistency.upper()}'
         raise UserError(f"the cost model does not cover {what}: time a short run instead")
     own_mode = recipe.consistency if recipe.mode == "gradient" else recipe.mode
     modes: dict[str, Settings] = {own_mode: {}}
@@ -87,8 +91,14 @@ def find_variants(recipe: Recipe, dataset: Dataset) -> Variants:
         modes["diloco"] = {"mode": "diloco", "consistency": "asp"}
     own_codec, usable, unusable = recipe.train.compression, [], {}
     for mode, settings in modes.items():
-        codecs = (None, "int8", "int4") if mode != "bsp" else (None, *get_args(CodecName))
-        for codec in codecs if own_codec is None else [own_codec]:
+        codecs: list[str | None]
+        if own_codec is not None:
+            codecs = [own_codec]
+        elif mode == "bsp":
+            codecs = [None, *get_args(CodecName)]
+        else:
+            codecs = [None, "int8", "int4"]
+        for codec in codecs:
             added = {"train.compression": codec} if codec and not own_codec else {}
             changes = {**settings, **added}
             name = f"{mode} {codec}" if codec else mode

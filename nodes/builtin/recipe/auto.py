@@ -294,7 +294,8 @@ def _infer_npz_task(config: DataConfig) -> dict[str, object]:
         if binary and (y.sum(axis=1) == 1).all():
             return {}  # loading explains what to do with one-hot labels
         task = "multilabel" if binary else "regression"
-        echo(f"{source} has {y.shape[1]} columns{' of 0 and 1' * binary}: {_describe_task(task)}")
+        columns = "columns of 0 and 1" if binary else "columns"
+        echo(f"{source} has {y.shape[1]} {columns}: {_describe_task(task)}")
         return {"task": task}
     distinct = np.unique(y[~np.isnan(y)].astype(np.float64))
     image_labels = len(shape) > 2 and y.dtype.kind != "f"  # image datasets can have many classes

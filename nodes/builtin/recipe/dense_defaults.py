@@ -78,7 +78,12 @@ class DataSize:
 
 def default_model(size: DataSize, *, deterministic: bool = False) -> dict[str, Any]:
     """Return the `model` section: a multilayer perceptron, without dropout if ``deterministic``."""
-    units = 64 if size.rows < 50_000 else 128 if size.rows < LARGE_ROWS else 256
+    if size.rows < 50_000:
+        units = 64
+    elif size.rows < LARGE_ROWS:
+        units = 128
+    else:
+        units = 256
     units = min(max(units, 1 << math.ceil(math.log2(size.outputs))), MAX_UNITS)
     units = max(min(units, MAX_FIRST_LAYER // size.features), MIN_UNITS)
     dropout = {"type": "dropout", "rate": WIDE_DROPOUT}

@@ -61,7 +61,12 @@ def image_recipe(dataset: Dataset, given: Collection[str], data: dict[str, Any])
         data: The keys of the section `data` that have been inferred so far.
     """
     rows, data = dataset.examples, dict(data)
-    batch_size = 16 if rows < 1000 else 32 if rows < 10_000 else 64
+    if rows < 1000:
+        batch_size = 16
+    elif rows < 10_000:
+        batch_size = 32
+    else:
+        batch_size = 64
     epochs = min(math.ceil(TARGET_EXAMPLES / rows), USUAL_EPOCHS)
     epochs = min(max(math.ceil(MIN_STEPS * batch_size / rows), epochs, MIN_EPOCHS), MAX_EPOCHS)
     solves = "train.solver" in given  # a line search needs a deterministic loss

@@ -130,7 +130,8 @@ def _schedule(size: IdSize, given: TrainConfig, *, continues: bool) -> dict[str,
     batch_size = 1 << max(round(math.log2(rows / STEPS_PER_EPOCH)), 0)
     batch_size = min(max(batch_size, BATCH_RANGE[0]), BATCH_RANGE[1])
     row_bytes = KEY_BYTES + 4 * size.dense.outputs
-    row_bytes += (KEY_BYTES + 4 * EMBEDDING_UNITS) * (size.dense.features > 0)
+    if size.dense.features > 0:
+        row_bytes += KEY_BYTES + 4 * EMBEDDING_UNITS
     fitting = int(MAX_PUSH_BYTES / 2 / (size.entries * row_bytes))  # even if no id repeats
     batch_size = max(min(batch_size if rows < LARGE_ROWS else LARGE_BATCH, fitting, rows), least)
     epochs = min(max(math.ceil(MAX_EXAMPLES / rows), MIN_EPOCHS), MAX_EPOCHS)

@@ -243,7 +243,7 @@ class Attempt(ProgressDisplay):
 
     def _model_metrics(self) -> dict[str, float] | None:
         """Return the validation metrics of the weights in the run's model file."""
-        found: Any = self._result.validation and self._result.validation["last"]
+        found: Any = self._result.validation["last"] if self._result.validation else None
         if self._result.restored_epoch is not None:
             found = read_validation(self.directory / BEST_FILE)
         return dict(found["metrics"]) if found else None

@@ -128,7 +128,8 @@ class SearchSession:
         variants = TrialRecipes(recipe, workers, metric)
         size = count_points(space)
         every = (grid_point(space, index) for index in range(count))
-        for point in every if count == size else probe_points(space):
+        points = every if count == size else probe_points(space)
+        for point in points:
             variants.build(point)
         data = variants.dataset.fingerprint()
         settings = Settings(

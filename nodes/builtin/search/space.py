@@ -118,7 +118,10 @@ def _split(text: str) -> list[str]:
     """Split a text at the commas that are outside brackets, braces and quotes."""
     parts, depth = [""], 0
     for token in _TOKEN.findall(text):
-        depth += (token in ("[", "{")) - (token in ("]", "}"))
+        if token in ("[", "{"):
+            depth += 1
+        elif token in ("]", "}"):
+            depth -= 1
         if token == "," and not depth:
             parts.append("")
         else:

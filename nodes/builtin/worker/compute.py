@@ -106,8 +106,10 @@ class ModelCompute:
             class_weights=class_weights,
             sample_weighted=dataset.manifest.weighted,
         )
-        # The passes of a microbatch take one of the spare vectors.
-        self.max_subtree = 1 << max(self._learner.spare_vectors - (gradient_chunks > 1), 0)
+        spare_vectors = self._learner.spare_vectors
+        if gradient_chunks > 1:  # the passes of a microbatch take one of them
+            spare_vectors -= 1
+        self.max_subtree = 1 << max(spare_vectors, 0)
         wanted = (
             min(max_batch * local.local_steps, MAX_STAGED_BYTES // (4 * dataset.features))
             if local

@@ -146,7 +146,8 @@ async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
         else:
             notice = f"stopping run {run}; it stops even if you interrupt this command"
         if notice != said:
-            echo(said := notice)
+            said = notice
+            echo(notice)
         await asyncio.sleep(POLL_INTERVAL)
         found = await look_up(runs, run)
     return found

@@ -102,5 +102,6 @@ def rollback(
 
     number = roll_back(location, to, names, rewind=rewind, export=export, timeout=timeout)
     line = f"version {number} restores version {to}"
-    line += f", and excludes {', '.join(names)}" if names else ""
+    if names:
+        line += f", and excludes {', '.join(names)}"
     print_result({"version": number, "restored_from": to, "excluded": names}, [line], json_=json_)

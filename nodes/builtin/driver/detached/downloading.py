@@ -92,8 +92,11 @@ def read_result(state: RunState, directory: Path) -> Result:
         result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
     result.status, result.error = state.status, result.error or state.error
     result.output, result.exit_code = str(directory), state.exit_code
-    result.model_file = result.model_file and str(directory / MODEL_FILE)
-    result.checkpoint = state.checkpoint and str(directory / CHECKPOINTS_DIR / state.checkpoint)
+    if result.model_file:
+        result.model_file = str(directory / MODEL_FILE)
+    result.checkpoint = state.checkpoint
+    if state.checkpoint:
+        result.checkpoint = str(directory / CHECKPOINTS_DIR / state.checkpoint)
     command = shlex.join(["paramserver", "train", "--resume", str(directory)])
     result.resume = command if state.checkpoint is not None and state.status != "done" else None
     return result

@@ -253,10 +253,14 @@ def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 def merge(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
     """Add a Keras layer that merges several inputs, such as `Add` or `Concatenate`, to `net`."""
     rank, masks = max(len(x.shape) for x in inputs), {x.mask for x in inputs}
-    inputs = [
-        x if len(x.shape) == rank else net.reshape(net.arrange(x), (*[1] * rank, *x.shape)[-rank:])
-        for x in inputs
-    ]
+
+    def with_leading_axes(x: Tensor) -> Tensor:
+        if len(x.shape) == rank:
+            return x
+        ones = (1,) * (rank - len(x.shape))
+        return net.reshape(net.arrange(x), (*ones, *x.shape))
+
+    inputs = [with_leading_axes(x) for x in inputs]
     largest = max(inputs, key=lambda x: math.prod(x.shape))
     first, *others = (net.arrange(x, largest.order) for x in inputs)
     shape = [max(sizes) for sizes in zip(*(x.shape for x in inputs), strict=True)]

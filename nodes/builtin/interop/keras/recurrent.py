@@ -33,7 +33,9 @@ def _weights(layer: KerasLayer, features: int) -> dict[str, npt.NDArray[Any]]:
             for part, (name, _) in enumerate(layer.weights[:3])
         ]
     width, two_biases = gates * units, layer.options.get("reset_after")
-    bias = ((2, width) if two_biases else (width,)) if has_bias(layer) else None
+    bias = None
+    if has_bias(layer):
+        bias = (2, width) if two_biases else (width,)
     weights = take(layer, weight=(features, width), recurrent=(units, width), bias=bias)
     if layer.kind == "GRU":
         weights["recurrent"], weights["candidate"] = np.split(weights["recurrent"], [2 * units], 1)

@@ -134,7 +134,9 @@ def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     weights = take(layer, weight=(*size, filters, channels), bias=bias)
     weights["weight"] = _filters(np.swapaxes(weights["weight"], -1, -2))[..., ::-1, ::-1]
     if max(stride) > 1:
-        (height, width), (down, across) = [1, *lengths][-2:], [1, *stride][-2:]
+        # A 1-D input counts as an image with a single row.
+        height, width = [1, *lengths][-2:]
+        down, across = [1, *stride][-2:]
         cells = net.reshape(x, (channels * height, 1, width, 1))
         cells = _pad(net, cells, [[0, 0], [0, down - 1], [0, 0], [0, across - 1]])
         spread = [channels, *(n * step for n, step in zip(lengths, stride, strict=True))]

@@ -114,7 +114,9 @@ def check_supported(model: KerasLayer) -> list[str]:
             dropped.setdefault(feature, []).append(layer.name)
     if problems:
         raise ModelError(f"not supported: {_listed(problems)}")
-    return [f"affects only training, and is not carried over: {_listed(dropped)}"] * bool(dropped)
+    if not dropped:
+        return []
+    return [f"affects only training, and is not carried over: {_listed(dropped)}"]
 
 
 def _listed(found: dict[str, list[str]]) -> str:

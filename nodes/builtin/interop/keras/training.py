@@ -95,9 +95,12 @@ def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> Mod
         reason = f"its loss {given.name} is not supported here" if given.name else "it has no loss"
         net.notes.append(f"{reason}: the recipe trains with {loss}")
     ignored = [key for key in ("label_smoothing", "ignore_class") if given.options.get(key)]
-    ignored += ["the reduction sum"] * (given.options.get("reduction") == "sum")
-    ignored += [f"its weight {given.weight:g}"] * (alone and given.weight != 1)
-    ignored += ["the mask"] * bool(y.mask)
+    if given.options.get("reduction") == "sum":
+        ignored.append("the reduction sum")
+    if alone and given.weight != 1:
+        ignored.append(f"its weight {given.weight:g}")
+    if y.mask:
+        ignored.append("the mask")
     if ignored:
         net.notes.append(f"the loss ignores {', '.join(ignored)}")
     if len(y.shape) > 1:

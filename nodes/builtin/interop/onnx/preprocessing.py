@@ -88,7 +88,8 @@ def add_pipeline(
     for column in final.values():
         steps.setdefault(column.source, []).extend(column.steps)
     sources = {source.name: source for source in pipeline.inputs if source.name in steps}
-    g.scope, origin = "preprocessing", ", as the query in data.sql returns it" * from_query
+    g.scope = "preprocessing"
+    origin = ", as the query in data.sql returns it" if from_query else ""
     values, spellings, entries = {}, dict[Tensor, Spelling](), dict[str, Entries]()
     for name, source in sources.items():
         x = values[name] = _input(g, source, steps[name], origin)

@@ -116,6 +116,7 @@ def attention(g: OnnxGraph, layer: Attention, inputs: Sequence[Tensor]) -> Tenso
     for allowed in conditions:
         scores = g("Where", allowed, scores, MASKED_SCORE)
     probabilities = g("Softmax", scores, axis=-1)
-    for allowed in conditions if masks else ():
-        probabilities = g("Where", allowed, probabilities, np.float32(0))
+    if masks:
+        for allowed in conditions:
+            probabilities = g("Where", allowed, probabilities, np.float32(0))
     return g("Transpose", g("MatMul", probabilities, value), perm=[0, 2, 1, 3])

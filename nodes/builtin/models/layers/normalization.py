@@ -67,7 +67,10 @@ class BatchNorm(SameShapeLayer):
         It holds two sums per example and channel of an image. A frozen layer uses it for three
         constants per channel instead.
         """
-        return max(2 * rows * self._is_spatial, 3) * self.shape[0] if training else 0
+        if not training:
+            return 0
+        sums = 2 * rows if self._is_spatial else 0
+        return max(sums, 3) * self.shape[0]
 
     def _buffers(self, ctx: LayerContext) -> tuple[Array, Array]:
         """Return the buffers for the minibatch statistics and for the partial sums."""

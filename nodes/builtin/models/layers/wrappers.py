@@ -77,7 +77,7 @@ class TimeDistributed(Wrapper):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the layer's backward pass."""
-        grads = [one and one._replace(out=_fold(one.out)) for one in grad_inputs]
+        grads = [None if one is None else one._replace(out=_fold(one.out)) for one in grad_inputs]
         self.layer.backward(self._context(ctx), _fold(grad_output), grads)
 
 
@@ -90,7 +90,9 @@ def time_distributed(layer: BaseLayer, steps: int) -> BaseLayer:
     if isinstance(layer, Dropout):
         # Dropout keys its random numbers by an example's position in the epoch. Treating the time
         # steps as examples would shift those positions, so all steps stay within one example.
-        noise = layer.noise_shape and (steps, *layer.noise_shape)
+        noise = layer.noise_shape
+        if noise:
+            noise = (steps, *noise)
         return Dropout((steps, *layer.shape), layer.rate, noise)
     return TimeDistributed(layer, steps)
 
