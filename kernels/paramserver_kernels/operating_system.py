@@ -170,7 +170,9 @@ def kill_group(group: int) -> None:
 
 def kill_marked(variable: str, value: str) -> None:
     """Kill every process that was started with ``variable=value`` in its environment; Linux only."""
-    for name in os.listdir("/proc") if IS_LINUX else ():
+    if not IS_LINUX:
+        return
+    for name in os.listdir("/proc"):
         if name.isdecimal() and f"{variable}={value}" in _read(f"/proc/{name}/environ").split("\0"):
             with contextlib.suppress(OSError):
                 os.kill(int(name), signal.SIGKILL)

@@ -62,6 +62,7 @@ class FewChannelsConvolution(CpuConvolution):
         block = max(1, CACHED_ELEMENTS // (shape.filters * layout.groups * 8))
         args = (*arrays, int(grad_bias is not None), *sizes, images, block, per_thread)
         self._kernels["backward_filter_few_channels"](grid, (1, 1), *args)
-        items = shape.filters * (shape.k + (grad_bias is not None))
+        per_filter = shape.k if grad_bias is None else shape.k + 1
+        items = shape.filters * per_filter
         scalars = (splits, shape.filters, shape.k)
         self._launch("reduce_splits", items, splits, partial, *out, *(grad_bias or out), *scalars)

@@ -173,7 +173,7 @@ class NhwcConvolution(ConvolutionKernels):
             grid, (1, 1), *buffers, args, _pack_shape(shape, panel)
         )
         scalars = (splits, shape.filters, shape.channels, shape.window.taps, panel)
-        steps = shape.k + (grad_bias is not None)
+        steps = shape.k if grad_bias is None else shape.k + 1
         self._launch("reduce_splits", steps, partial, *out, *(grad_bias or out), *scalars)
 
 
