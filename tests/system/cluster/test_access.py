@@ -21,7 +21,7 @@ from paramserver.errors import BadMessage, ParamserverError, PermissionDenied, U
 from paramserver.peer.authorization import PERMISSIONS, authorize
 from paramserver.peer.peer import Peer
 from paramserver.rpc import Identity, Request
-from paramserver.shard.messages import CheckpointTable, HoldStep, Pull, Push
+from paramserver.shard.messages import WRITER_IDS, CheckpointTable, HoldStep, Pull, Push
 from paramserver.shard.slice import MAX_HELD_STEPS
 from tests.harness.cluster import SECRET, cluster, plan_of, recipe_of
 from tests.harness.keyrings import new_credential, write_secrets
@@ -79,6 +79,8 @@ class Rig:
             spec=TableSpec(size=4).model_dump(mode="json"),
             subtrees=[(0, 1, 1, None, ())],
             wait=0.0,
+            token=2 * WRITER_IDS,
+            version=1,
         )
 
     async def send(self, client: Client, message: Any, to: Peer | None = None) -> Any:
@@ -102,10 +104,11 @@ class Rig:
             for table in self.shard.store.tables.values()
             for one in table.slices.values()
         ]
+        writer = self.shard.store.tables["versioned"].slices[0].vectors.owner
         keys = self.shard.store.tables["rows"].slices[0].rows.stores[0].keys()
         rows = await (await self.admin.open_sparse_table("rows")).pull(IDS)
         members = await self.host.coordinator.members.read()
-        return self.shard.view.map.dump(), members, slices, sorted(keys), rows.tobytes()
+        return self.shard.view.map.dump(), members, slices, writer, sorted(keys), rows.tobytes()
 
 
 @pytest.fixture
@@ -123,6 +126,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[Rig]:
         writer = await holder("writer")
         await writer.create_table("asp", ONE)
         await writer.create_table("bsp", ONE, microbatches=1)
+        await writer.create_table("versioned", ONE, versioned=True)
         rows = await writer.create_sparse_table("rows", dim=4, slices=1, expire_after=2)
         await rows.push(IDS, np.eye(4, dtype=np.float32))
         async with connect(shard.address, secret_file=tmp_path / "secret") as admin:
@@ -165,6 +169,8 @@ async def test_a_reader_changes_nothing(rig: Rig) -> None:
     for client, table, name in (
         (rig.writer, "asp", "Push"),
         (rig.writer, "bsp", "PushSums"),
+        (rig.writer, "versioned", "ClaimTable"),
+        (rig.writer, "versioned", "WriteVersion"),
         (rig.admin, "asp", "Evict"),
         (rig.admin, "asp", "DropTable"),
     ):
