@@ -35,6 +35,7 @@ from tests.harness.simulation.durability import (
     DurableCluster,
     DurableScenario,
 )
+from tests.harness.simulation.faults import STALL
 from tests.harness.simulation.loop import InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import SimulatedNetwork, Uplink
 from tests.harness.simulation.trace import Trace
@@ -269,8 +270,15 @@ class _Faults:
         await self._world.terminate({leaving: 0.0})
 
     async def kill_shard(self) -> None:
+        """Kill a shard, whose last messages to its backups may not arrive."""
+        victim = self._random.choice(self._world.up)
+        stalled = {(victim.name, other.name) for other in self._world.up}
+        self._fabric.silent |= stalled
+        await asyncio.sleep(self._random.choice((0.0, STALL)))
+        for direction in sorted(stalled):
+            self._fabric.cut(*direction)
+        self._fabric.silent -= stalled
         if self._is_replicated():
-            victim = self._random.choice(self._world.up)
             self._world.kill([victim], silently=self._random.random() < 0.2)
             await asyncio.sleep(0.1)
             self._world.start_shards(1)
