@@ -42,6 +42,7 @@ from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.publishing import Publisher
 from tests.harness.simulation.replays import ReplayChecker
 from tests.harness.simulation.replicas import ReplicaChecker
+from tests.harness.simulation.row_edits import RowEditScenario, run_row_edit_scenario
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
 from tests.harness.simulation.script_scenario import ScriptScenario
@@ -112,7 +113,8 @@ def simulate(
     shards have one. With ``slow_network``, the run has compression or DiLoCo. With ``faulty_disk``,
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
     script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
-    run's data arrives file by file. With ``library``, clients publish and pull versions.
+    run's data arrives file by file. With ``library``, clients publish and pull versions, or with
+    ``rows`` they set, delete and scan rows.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -120,6 +122,8 @@ def simulate(
     scenario = (
         DurableScenario.generate(seed, rows=rows)
         if durable
+        else RowEditScenario.generate(seed)
+        if library and rows
         else VersionedScenario.generate(seed)
         if library
         else LostStateScenario.generate(seed)
@@ -140,6 +144,7 @@ def simulate(
 def simulate_scenario(
     scenario: Scenario
     | DurableScenario
+    | RowEditScenario
     | VersionedScenario
     | DiskScenario
     | DetachedScenario
@@ -182,6 +187,8 @@ def simulate_scenario(
             loop.run_until_complete(
                 run_durable_scenario(scenario, loop, trace)
                 if isinstance(scenario, DurableScenario)
+                else run_row_edit_scenario(scenario, loop, trace, events)
+                if isinstance(scenario, RowEditScenario)
                 else run_versioned_scenario(scenario, loop, trace, events)
                 if isinstance(scenario, VersionedScenario)
                 else run_lost_state_scenario(scenario, loop, trace, events)
