@@ -1,6 +1,6 @@
 """Fine-tune GPT-2 with Hugging Face's Trainer on a text file, on workers that may fail, join and leave.
 
-    pip install "paramserver[transformers]" peft
+    pip install ".[transformers]" peft
     curl -O https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt
     paramserver run --peers 2 examples/finetune_gpt2.py input.txt --lora
 

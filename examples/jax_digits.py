@@ -1,6 +1,6 @@
 """Train a handwritten digit classifier in JAX, on workers that may fail, join and leave.
 
-pip install "paramserver[jax]" optax
+pip install ".[jax]" optax
 paramserver run --peers 2 examples/jax_digits.py
 """
 

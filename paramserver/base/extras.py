@@ -24,5 +24,5 @@ def import_optional(module: str, purpose: str, extra: str) -> Any:
     except ImportError:
         package = {"PIL": "Pillow"}.get(root := module.partition(".")[0], root)
         raise NotReady(
-            f'{purpose} requires {package}: pip install "paramserver[{extra}]"'
+            f'{purpose} requires {package}: pip install ".[{extra}]" in your clone of paramserver'
         ) from None

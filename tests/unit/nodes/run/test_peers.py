@@ -155,9 +155,7 @@ def test_manager_does_not_change_the_model_file() -> None:
 
 def test_missing_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pyspark", None)
-    with pytest.raises(
-        NotReady, match=r'^--on spark requires pyspark: pip install "paramserver\[spark'
-    ):
+    with pytest.raises(NotReady, match=r'^--on spark requires pyspark: pip install "\.\[spark'):
         create_launcher(plan_peers(digits("launch.on=spark"), "run", tmp_path).job)
 
 

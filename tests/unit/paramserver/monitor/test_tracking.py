@@ -115,7 +115,10 @@ def test_missing_extra_is_one_line_before_training(
     given: dict[str, Any] = {f"tracking__{key}": "curves"}
     with pytest.raises(NotReady) as caught:
         paramserver.Runner("iris", **given).setup()
-    assert str(caught.value) == f'tracking.{key} requires {key}: pip install "paramserver[{key}]"'
+    assert (
+        str(caught.value)
+        == f'tracking.{key} requires {key}: pip install ".[{key}]" in your clone of paramserver'
+    )
     assert not list(tmp_path.glob("runs/*"))
 
 

@@ -82,7 +82,7 @@ def test_missing_pillow_error_names_the_extra(
     with pytest.raises(NotReady) as caught:
         load(photos)
     assert str(caught.value) == (
-        'reading images requires Pillow: pip install "paramserver[images]"'
+        'reading images requires Pillow: pip install ".[images]" in your clone of paramserver'
     )
 
 
