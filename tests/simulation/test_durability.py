@@ -544,3 +544,22 @@ def test_a_step_that_a_full_shard_has_refused_is_left_out_of_the_checkpoint() ->
         assert (await table.pull(ids) == expected).all()
 
     play(script)
+
+
+def test_a_forged_ticket_starts_only_one_checkpoint() -> None:
+    async def script(world: DurableCluster) -> None:
+        router = (await create(world)).router
+
+        async def request(ticket: tuple[int, int] | None) -> tuple[int, int]:
+            message = CheckpointTable("t", 1.0, ticket)
+            (status,) = await router.send_to_all(lambda call: call.request(message), slices=[0])
+            return status.ticket
+
+        issuer, _ = await request(None)
+        await request((issuer, 1 << 62))
+        requests: list[object] = []
+        world.cluster.fabric.request_hooks.append(requests.append)
+        await asyncio.sleep(1)
+        assert not any(getattr(one, "table", None) == "t" for one in requests)
+
+    play(script)

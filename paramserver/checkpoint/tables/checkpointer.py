@@ -154,7 +154,8 @@ class TableCheckpointer:
         if schedule is None or schedule.attempt != request.attempt:
             raise Moved(f"{self.me.name} does not checkpoint table {message.table!r}")
         issuer, number = message.ticket or (None, 0)
-        if issuer != self._id:
+        # A number that was never issued would keep starting checkpoints until they had reached it.
+        if issuer != self._id or number > schedule.requested:
             number, schedule.leaving = next(self._numbers), message.leaving or schedule.leaving
         schedule.requested = max(schedule.requested, number)
         self._wake()
