@@ -36,7 +36,7 @@ MAX_HELD_STEPS = 4
 DEMOTED = -1
 """The chain version that marks a slice which its former primary keeps during a handoff.
 
-No request has this version, so the slice is not served.
+No request may have this version, so the slice is not served.
 """
 _FOREVER = object()
 """Stands for a reader of the optimizer state that never lets go of it."""

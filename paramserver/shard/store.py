@@ -9,7 +9,7 @@ from paramserver.errors import BadMessage, Moved, UnknownTable
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.messages import PushedSlice, SliceRef
 from paramserver.shard.rows.partition import RowMemory
-from paramserver.shard.slice import Slice
+from paramserver.shard.slice import DEMOTED, Slice
 from paramserver.shard.table import ShardTable
 
 
@@ -81,7 +81,7 @@ class SliceStore:
         for entry in requested:
             index, chain_version = entry[:2]
             slice_ = table.slices.get(index)
-            if slice_ is None or slice_.chain_version != chain_version:
+            if slice_ is None or slice_.chain_version != chain_version or chain_version == DEMOTED:
                 state = (
                     f"at chain version {slice_.chain_version}" if slice_ else "not on this shard"
                 )

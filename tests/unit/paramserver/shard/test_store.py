@@ -8,6 +8,7 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, Evicted, Moved, UnknownTable
 from paramserver.shard.dedup import PushState
 from paramserver.shard.messages import SliceRef
+from paramserver.shard.slice import DEMOTED
 from tests.harness.shard import A, FakeShard
 
 
@@ -20,6 +21,13 @@ def test_missing_slice_or_wrong_chain_version_raises_moved() -> None:
         shard.store.find(shard.table, [SliceRef(9, 7)])
     with pytest.raises(UnknownTable, match="'other'"):
         shard.store.table("other")
+
+
+def test_a_slice_that_is_being_handed_off_is_not_served_under_its_marker() -> None:
+    shard, refs = FakeShard(), [SliceRef(0, DEMOTED)]
+    table = shard.store.assign("t", shard.table.spec, 1, refs)
+    with pytest.raises(Moved):
+        shard.store.find(table, refs)
 
 
 def test_eviction_covers_slices_assigned_later() -> None:
