@@ -231,11 +231,13 @@ class Shard:
         ready: Callable[[], bool],
         reply: Responder,
         wait: float = math.inf,
+        *,
+        extend: bool = True,
     ) -> HandlerResult:
         """Answer a request with ``reply`` as soon as ``ready()`` is true, or when the wait times out.
 
         ``reply`` receives whether the condition was met. The wait takes at most ``wait`` seconds or the
-        long-poll timeout, and starts over as long as the table's replication makes progress.
+        long-poll timeout. With ``extend``, it starts over whenever the table's replication progresses.
 
         Raises:
             Rejected: The condition is not met and the table is stopped.
@@ -251,7 +253,8 @@ class Shard:
             return False
 
         changes, timeout = self._applier.published, min(wait, self._wait)
-        poll = LongPoll(request, is_ready, changes, timeout, table.transferred, table.name)
+        transferred = table.transferred if extend else lambda: 0
+        poll = LongPoll(request, is_ready, changes, timeout, transferred, table.name)
         return DeferredResponse(poll, reply)
 
     def _after_commit(
@@ -801,7 +804,7 @@ class Shard:
             return self._after_commit(request, table, slices, lambda: response, confirm=True)
 
         reached = partial(replies.has_reached, table, slices, message.minimum, uncommitted=False)
-        return self._reply_when(request, table, reached, reply, message.wait)
+        return self._reply_when(request, table, reached, reply, message.wait, extend=False)
 
     @handles(PullVersion)
     def _pull_version(self, request: Request[PullVersion]) -> HandlerResult:

@@ -108,6 +108,17 @@ async def a_wait_outlasts_the_timeout_and_ends_with_its_table(world: DurableClus
         await second
 
 
+async def replication_does_not_prolong_a_wait(world: DurableCluster) -> None:
+    table = await create(world)
+    waiting = asyncio.create_task(table.wait_for_version(newer_than=0, timeout=0.5))
+    for _ in range(8):  # as if a large version were on its way to the backups
+        await asyncio.sleep(0.1)
+        for member in world.up:
+            member.peer.store.tables["t"].replication.transferred += 1
+            member.peer._applier.published.notify("t")
+    assert waiting.result() is None
+
+
 async def a_checkpoint_leaves_out_a_tentative_version(world: DurableCluster) -> None:
     table = await create(world)
     await publish(table, 1)
@@ -204,6 +215,7 @@ async def nothing_but_a_finite_version_changes_the_table(world: DurableCluster) 
         a_new_writer_continues_the_numbering_and_fences_the_old,
         the_initial_weights_of_two_creators_are_not_mixed,
         pytest.param(a_wait_outlasts_the_timeout_and_ends_with_its_table, marks=pytest.mark.system),
+        replication_does_not_prolong_a_wait,
         a_checkpoint_leaves_out_a_tentative_version,
         pytest.param(a_shutdown_loses_no_version, marks=pytest.mark.system),
         a_slow_reader_keeps_up_with_a_fast_writer,
