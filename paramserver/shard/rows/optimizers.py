@@ -27,17 +27,20 @@ def new_records(spec: RowsSpec, keys: Keys) -> Floats:
     return records
 
 
-def warm_records(spec: RowsSpec, block: RowBlock, state: Floats | None = None) -> Floats:
+def warm_records(
+    spec: RowsSpec, block: RowBlock, state: Floats | None = None, *, update: int = 0
+) -> Floats:
     """Return the records, float32 [n, width], of rows that are warm-started from a saved model.
 
     Each record consists of a row's weights from ``block``, followed by its optimizer ``state``, float32
-    [n, state columns]. By default, that is the state of a new row.
+    [n, state columns]. By default, that is the state of a new row. ``update`` is the number of the
+    table's next update, from 0, whose scheduled learning rate FTRL's state has to match.
     """
     records, dim, optimizer = new_records(spec, block.keys), spec.dim, spec.optimizer
     records[:, :dim] = weights = block.values
     if state is not None:
         records[:, dim : dim + optimizer.state_columns(dim)] = state
-    if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, 0, 0)):
+    if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, update)):
         # FTRL derives the weights from z, so its first step would otherwise forget them.
         n, z = records[:, dim : 2 * dim], records[:, 2 * dim : 3 * dim]
         divisor = (np.sqrt(n) + optimizer.beta) / alpha + optimizer.l2

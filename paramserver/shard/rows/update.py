@@ -325,7 +325,7 @@ class RowAssignment(RowUpdate):
         for partition, block in blocks:
             store, deleted = partition.stores[index], is_absent(block.values)
             with np.errstate(all="ignore"):
-                records = warm_records(spec, block)
+                records = warm_records(spec, block, update=n + 1)
             if spec.expire_after is not None:
                 stamp(records, n + 1)
             if not is_finite(records[~deleted].reshape(-1)):

@@ -11,7 +11,7 @@ import pytest
 
 from paramserver.client import parquet
 from paramserver.client.sparse import SparseTableClient
-from paramserver.config import RowBlock, ids_of, keys_of
+from paramserver.config import RowBlock, SparseOptimizer, ids_of, keys_of
 from paramserver.errors import BadMessage, NonFinite, ShardFull, UserError
 from paramserver.shard import messages
 from tests.system.cluster.test_durable_rows import durable
@@ -86,6 +86,15 @@ async def test_the_last_duplicate_counts_and_bad_input_changes_nothing(
         dense = await client.create_table("d", np.zeros(1))
         with pytest.raises(BadMessage, match="dense"):
             await dense.push_checked(np.ones(1, np.float32), sets_rows=True)
+
+
+async def test_ftrl_keeps_weights_that_are_set_after_its_rate_has_decayed() -> None:
+    optimizer = SparseOptimizer(name="ftrl", learning_rate=[[0, 1.0], [1, 0.01]])
+    async with connected(shards=1) as (_, client):
+        table = await client.create_sparse_table("t", dim=1, slices=1, optimizer=optimizer)
+        await table.set([1], [[3.0]])
+        await table.push([1], [[0.0]])
+        assert await table.pull([1]) == pytest.approx(3.0)
 
 
 async def test_a_bsp_table_is_scanned_but_not_edited() -> None:
