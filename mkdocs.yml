@@ -59,6 +59,7 @@ nav:
   - Operating a cluster:
       - how-to/operations.md
       - how-to/health.md
+      - how-to/upgrade.md
       - how-to/share-a-cluster.md
       - how-to/detached-runs.md
       - how-to/durable-tables.md

@@ -42,7 +42,7 @@ class StoredFormat:
         readable = [f"{self.name}/{version}" for version in range(self.oldest, self.version + 1)]
         if tag not in readable:
             raise UnsupportedFormat(
-                f"{where} has the format {tag!r:.50}, but this version of paramserver writes "
+                f"{where}: it has the format {tag!r:.50}, but this version of paramserver writes "
                 f"{self.tag!r}, and cannot read it: use the version that wrote it"
             )
 

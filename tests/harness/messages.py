@@ -42,8 +42,9 @@ def example_of(cls: type, **preferred: Any) -> Any:
     values = {}
     for field in dataclasses.fields(cls):
         if field.default is field.default_factory is dataclasses.MISSING:
-            given = _valid(field.type, [preferred[field.name]]) if field.name in preferred else []
-            found = given or _candidates(field.type)
+            kind = registry._accept_lists(field.type)
+            given = _valid(kind, [preferred[field.name]]) if field.name in preferred else []
+            found = given or _candidates(kind)
             assert found, f"no example for {cls.__name__}.{field.name}: {field.type}"
             values[field.name] = found[0]
     return cls(**values)

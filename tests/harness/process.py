@@ -74,12 +74,18 @@ class Running:
     """A command running in the background. Use as a context manager."""
 
     def __init__(
-        self, module: str, *arguments: str, cwd: Path, prefix: Sequence[str] = (), **env: str
+        self,
+        module: str,
+        *arguments: str,
+        cwd: Path,
+        prefix: Sequence[str] = (),
+        python: str = sys.executable,
+        **env: str,
     ) -> None:
         self._errors = cwd / f"stderr-{time.monotonic_ns()}.txt"
         with self._errors.open("wb") as errors:
             self.process = subprocess.Popen(
-                [*prefix, sys.executable, "-m", module, *arguments],
+                [*prefix, python, "-m", module, *arguments],
                 cwd=cwd,
                 env=environment(**env),
                 stdout=subprocess.PIPE,

@@ -74,7 +74,7 @@ class _MessageKind:
     @functools.cached_property
     def validate(self) -> Callable[[Any], tuple[object, ...]]:
         """A function that converts a decoded list to the validated values of the class's fields."""
-        fields = tuple(self.cls.__annotations__.values())
+        fields = tuple(map(_accept_lists, self.cls.__annotations__.values()))
         whole = Annotated[tuple[fields], Strict(False)]  # type: ignore[valid-type]
         adapter: TypeAdapter[tuple[object, ...]] = TypeAdapter(whole, config=STRICT)
         return adapter.validator.validate_python
@@ -130,10 +130,7 @@ def message(kind: int) -> Callable[[type[T]], type[T]]:
     """
 
     def register(cls: type[T]) -> type[T]:
-        cls.__annotations__ = {
-            name: _accept_lists(annotation)
-            for name, annotation in get_type_hints(cls, include_extras=True).items()
-        }
+        cls.__annotations__ = get_type_hints(cls, include_extras=True)
         for name in cls.__annotations__:
             value = getattr(cls, name, None)
             if isinstance(value, list | dict):

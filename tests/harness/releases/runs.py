@@ -1,0 +1,242 @@
+"""Writes small models and runs as a user would, and uses them again as a later release must.
+
+Each case has a folder with its inputs, and with its run in ``out/``. The runs compute with NumPy. Those
+that are resumed have data whose preprocessing is exact, so that it gives the same rows on every CPU.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from safetensors.numpy import load_file
+
+import paramserver
+from paramserver.checkpoint import VersionReader, load_latest, open_log
+from paramserver.training.driver.rollback import request_rollback
+from tests.harness.numpy_scripts import regression
+from tests.harness.process import Running, run
+from tests.harness.releases import Results
+
+NUMPY = {"PARAMSERVER_DEVICE__SELECT": "numpy"}
+_TABLE = """
+data = { path = "data.csv", label = "label", test = 0.25, validation = 0.25 }
+model.layers = [{ units = 4, activation = "tanh" }, { units = 2 }]
+"""
+RECIPES = {
+    "dense": _TABLE
+    + 'train = { optimizer = "adam", learning_rate = 0.05, batch_size = 32, microbatches = 2 }',
+    "asp": _TABLE + 'consistency = "asp"',
+    "solver": _TABLE + 'train.solver = "lbfgs"',
+    "pipeline": _TABLE,
+    "convolution": """
+data.source = "digits"
+model.layers = [
+  { type = "conv2d", filters = 2, kernel_size = 3 },
+  { type = "batch_norm" },
+  { type = "max_pool2d", kernel_size = 2 },
+  { units = 10 },
+]
+""",
+    "language": """
+data = { source = "text", path = "data.txt", context_length = 4, windows_per_epoch = 256 }
+model.layers = [
+  { type = "embedding", units = 4 },
+  { type = "position_embedding" },
+  { type = "self_attention", num_heads = 2, causal = true },
+  { type = "layer_norm" },
+  { type = "lstm", units = 4, return_sequences = true },
+  { time_distributed = true },
+]
+""",
+}
+TORCH_SCRIPT = '''"""Trains with an optimizer and a schedule that have state."""
+
+import sys
+
+import torch
+
+import paramserver.torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
+schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+run = paramserver.torch.prepare(model, optimizer, schedule)
+for _ in run.epochs(int(sys.argv[-1])):
+    for batch in run.steps(list(torch.arange(32.0).reshape(2, 8, 2) / 32)):
+        optimizer.zero_grad()
+        for x in batch:
+            run.backward((model(x) - 3).square().mean())
+        optimizer.step()
+        schedule.step()
+'''
+_FOLLOW = (
+    "train",
+    "events",
+    "--label=label",
+    "--follow",
+    "--output=out",
+    "--resume=auto",
+    "--peers=1",
+    "--set=follow.settle=0",
+    "--set=data.sparse=true",
+    "--set=train.row_slices=2",
+    "--epochs=1",
+    "--json",
+)
+
+
+def command(home: Path, *arguments: str) -> str:
+    """Run ``paramserver`` in ``home``, and return what it prints."""
+    done = run("paramserver", *arguments, cwd=home, **NUMPY)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def _write_csv(path: Path, rows: list[dict[str, Any]]) -> None:
+    lines = [rows[0].keys(), *(row.values() for row in rows)]
+    path.write_text("".join(",".join(map(str, line)) + "\n" for line in lines))
+
+
+def write_inputs(home: Path, name: str) -> None:
+    """Write one of the `RECIPES`, its data, and some rows to predict."""
+    (home / "recipe.toml").write_text(RECIPES[name].strip() + "\n")
+    rows: list[Any] = [
+        {"size": i % 16, "color": "rgb"[i % 3], "label": int(i % 16 + 4 * (i % 3) > 11)}
+        for i in range(128)
+    ]
+    if name == "pipeline":
+        words = [
+            "pump",
+            "runs",
+            "hot",
+            "loud",
+            "after",
+            "repair",
+            "again",
+            "leaks",
+            "oil",
+            "slowly",
+            "now",
+        ]
+        for i, row in enumerate(rows):
+            row["price"] = 2 ** (i % 20) if i % 9 else ""
+            row["day"] = f"2024-{1 + i % 12:02}-{1 + i % 28:02}"
+            row["note"] = " ".join(words[i % period] for period in (11, 10, 9, 7, 5, 3))
+    if name == "convolution":
+        rows = (np.arange(128).reshape(2, 64) % 17).tolist()
+    elif name == "language":
+        (home / "data.txt").write_text("abcab cba " * 100)
+        rows = [[1, 2, 3, 0]]
+    else:
+        _write_csv(home / "data.csv", rows)
+    (home / "rows.json").write_text(json.dumps(rows[:4]))
+
+
+def predict(home: Path, **version: int) -> list[list[float]]:
+    rows = json.loads((home / "rows.json").read_text())
+    return paramserver.load(home / "out", **version).predict(rows).tolist()
+
+
+def read_model(home: Path) -> Results:
+    """Predict with a case's model file, and with each version in its checkpoints."""
+    results = {"model": predict(home)}
+    for version, _, state in VersionReader(home / "out").list():
+        results[f"version {version.number}"] = predict(home, version=version.number)
+        results[f"record {version.number}"] = f"{state} {version.file} {version.restored_from}"
+    return results
+
+
+def write_run(home: Path) -> None:
+    write_inputs(home, home.name)
+    command(home, "train", "recipe.toml", "--epochs=3", "--peers=1", "--output=out")
+
+
+def write_model(home: Path) -> None:
+    write_run(home)
+    shutil.rmtree(home / "out/checkpoints")
+    for path in [*home.glob("data.*"), *home.glob("out/*")]:
+        if path.name != "model.safetensors":
+            path.unlink()
+
+
+def resume_run(home: Path, *, is_deterministic: bool = True) -> Results:
+    result = json.loads(
+        command(home, "train", "--resume=out", "--data=data.csv", "--epochs=6", "--json")
+    )
+    counts = {key: result[key] for key in ("status", "epochs", "examples")}
+    return counts | {"resumed": predict(home)} if is_deterministic else counts
+
+
+def _follow_until(home: Path, number: int) -> None:
+    reader = VersionReader(home / "out")
+    with Running("paramserver", *_FOLLOW, cwd=home, **NUMPY) as running:
+        running.wait_until(lambda: any(one.version.number >= number for one in reader.list()))
+        running.signal(signal.SIGTERM)
+        assert running.finish()[1]["version"] == number
+
+
+def write_follow_run(home: Path) -> None:
+    """Leave a sparse run with increments, a quarantined file, one rollback done and one pending."""
+    (home / "events").mkdir()
+    for day in range(1, 7):
+        users = [i % 60 for i in range(180)] if day == 1 else [day, 100 + day] * 4
+        _write_csv(
+            home / f"events/day-{day}.csv", [{"user_id": user, "label": user % 2} for user in users]
+        )
+    (home / "events/day-3.csv").write_text("other,columns\n1,2\n")
+    (home / "rows.json").write_text(
+        json.dumps([{"user_id": user} for user in (1, 2, 104, 105, 106)])
+    )
+    _follow_until(home, 5)
+    assert load_latest(home / "out").manifest.chain
+    command(home, "runs", "rollback", "out", "--to=4", "--exclude=events/day-6.csv")
+    request_rollback(open_log(home / "out").directory, 3, ["day-5.csv"])
+    _write_csv(home / "events/day-7.csv", [{"user_id": user, "label": 1} for user in (2, 104) * 4])
+
+
+def resume_follow_run(home: Path) -> Results:
+    _follow_until(home, 8)
+    return {"resumed": predict(home)}
+
+
+def write_script_run(home: Path) -> None:
+    source = TORCH_SCRIPT if home.name == "torch" else Path(regression.__file__).read_text()
+    (home / "fit.py").write_text(source)
+    command(home, "run", "--peers=1", "--output=out", "fit.py", "--epochs", "2")
+    for name in ("main", "passed", "set_up", "weights.npy"):
+        (home / name).unlink(missing_ok=True)
+
+
+def resume_script_run(home: Path) -> Results:
+    printed = command(home, "run", "--resume=out", "fit.py", "--epochs", "4")
+    assert "finished epoch 0" not in printed
+    return {name: one.tolist() for name, one in load_file(home / "out/model.safetensors").items()}
+
+
+def write_search(home: Path) -> None:
+    write_inputs(home, "dense")
+    over = "--over=train.learning_rate=0.01,0.1"
+    command(
+        home,
+        "search",
+        "recipe.toml",
+        over,
+        "--sampler=random",
+        "--trials=1",
+        "--epochs=2",
+        "--peers=1",
+        "--output=out",
+    )
+
+
+def resume_search(home: Path) -> Results:
+    result = json.loads(
+        command(home, "search", "--resume=out", "--data=data.csv", "--trials=2", "--json")
+    )
+    return {"scores": sorted(trial["score"] for trial in result["trials"])}

@@ -1,0 +1,146 @@
+"""Writes the storage of a cluster that has had failures, and starts a cluster on it again.
+
+The secret and the credential in these folders are public, and protect nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import numpy as np
+
+from paramserver import Optimizer, SyncClient, connect_sync
+from paramserver.checkpoint import open_directory
+from paramserver.client.run_config import observe
+from paramserver.config import ClusterConfig
+from paramserver.training.detached.stored import recent_states
+from tests.harness.durable import TIMEOUT, Shards, shards
+from tests.harness.process import THROTTLED_ENV, Hold, Running, children_of, wait_for_exit
+from tests.harness.releases import Results
+from tests.harness.releases.runs import NUMPY, command, predict, write_inputs
+
+SIZE = 2048
+IDS = np.array([-(1 << 62), 0, 1, 2, 3, 1 << 40])
+CREDENTIAL_FILE = "credential.json"
+
+
+def _start(home: Path, count: int) -> AbstractContextManager[Shards]:
+    return shards(
+        home, str(home / "storage"), count, "cluster.secret_file=secret", "cluster.replicas=2"
+    )
+
+
+def _connect(home: Path, running: Shards) -> SyncClient:
+    return connect_sync(running.address, credential_file=home / CREDENTIAL_FILE, timeout=TIMEOUT)
+
+
+def _update(client: SyncClient, value: int) -> None:
+    """Change every table, and checkpoint it."""
+    dense, policy = client.open_table("team/dense"), client.open_table("policy")
+    rows = client.open_sparse_table("rows")
+    dense.pull()
+    dense.push_microbatch(np.arange(SIZE) * value, step=dense.step, microbatch=0)
+    policy.publish({"weight": np.full((2, 2), value / 3), "bias": np.array([-value])})
+    rows.push(IDS, np.full((len(IDS), 2), value))
+    rows.set([100 + value], np.array([[value, 0.1]]))
+    rows.delete([value])
+    for table in (dense, policy, rows):
+        table.checkpoint()
+
+
+def _read(client: SyncClient, when: str) -> Results:
+    dense, version = client.open_table("team/dense"), client.open_table("policy").pull_version()
+    rows = {}
+    for ids, weights in client.open_sparse_table("rows").scan():
+        rows.update(zip(ids.tolist(), weights.tolist(), strict=True))
+    return {
+        f"dense {when}": dense.pull()[1::300].tolist(),
+        f"step {when}": dense.step,
+        f"version {when}": version.number,
+        f"published {when}": {name: one.tobytes().hex() for name, one in version.weights.items()},
+        f"ids {when}": sorted(rows),
+        f"rows {when}": [rows[key] for key in sorted(rows)],
+    }
+
+
+def write_tables(home: Path) -> None:
+    """Leave tables whose cluster has lost a primary and then crashed, twice."""
+    (home / "secret").touch(0o600)
+    (home / "secret").write_text("a-public-secret-that-only-tests-use\n")
+    command(
+        home,
+        "credential",
+        "tests",
+        "--access=writer",
+        "--days=36500",
+        "--secret-file=secret",
+        f"--output={CREDENTIAL_FILE}",
+    )
+    optimizer = Optimizer(name="momentum", learning_rate=0.25, momentum=0.5)
+    policy = {"weight": np.zeros((2, 2)), "bias": np.zeros(1)}
+    for value in (0, 2):
+        with _start(home, 3) as running, _connect(home, running) as client:
+            client.create_table(
+                "team/dense",
+                np.zeros(SIZE),
+                optimizer=optimizer,
+                microbatches=1,
+                min_slice_bytes=4096,
+                exist_ok=True,
+            )
+            client.create_table("policy", policy, versioned=True, exist_ok=True)
+            client.create_sparse_table("rows", dim=2, slices=3, exist_ok=True)
+            _update(client, value)
+            running.processes.pop().signal(signal.SIGKILL)
+            _update(client, value + 1)
+            running.stop(signal.SIGKILL)
+
+
+def restore_tables(home: Path) -> Results:
+    """Read the tables, and again after an update, whose result depends on the optimizers' state."""
+    with _start(home, 1) as running, _connect(home, running) as client:
+        results = _read(client, "restored")
+        _update(client, 4)
+        return results | _read(client, "updated")
+
+
+async def _copy_znodes(address: str, run: str, home: Path) -> None:
+    """Copy the documents that ZooKeeper would keep through an upgrade."""
+    async with observe(ClusterConfig(), address, b"") as coordinator:
+        layout = coordinator._layout
+        for name, path in {"map": layout.map, "config": layout.config(run)}.items():
+            data, _ = await coordinator._store.get(path)
+            (home / f"znode-{name}.json").write_bytes(data)
+
+
+def write_detached_run(home: Path) -> None:
+    """Leave a detached run whose cluster crashed in the middle of it."""
+    write_inputs(home, "dense")
+    hold = Hold(home, gradients=10)
+    with shards(home, str(home / "storage"), 1) as running:
+        join, storage = f"--join={running.address}", open_directory(home / "storage/local")
+        with Running(
+            "paramserver", "worker", join, cwd=home, **THROTTLED_ENV, **hold.env
+        ) as worker:
+            run = command(home, "train", "recipe.toml", "--epochs=20", "--detach", join).strip()
+            worker.wait_until(lambda: recent_states(storage)[0].steps > 0)
+            command(home, "runs", "checkpoint", run, join)
+            asyncio.run(_copy_znodes(running.address, run, home))
+            drivers = list(children_of(running.processes[0].process.pid))
+            running.stop(signal.SIGKILL)
+            assert not wait_for_exit(drivers, TIMEOUT)
+    assert not recent_states(storage)[0].ended
+    hold.release()
+
+
+def finish_detached_run(home: Path) -> Results:
+    with shards(home, str(home / "storage"), 1) as running:
+        join = f"--join={running.address}"
+        with Running("paramserver", "worker", join, cwd=home, **NUMPY):
+            result = json.loads(command(home, "runs", "attach", join, "--output=out", "--json"))
+        running.stop(signal.SIGTERM)
+    return {"status": result["status"], "steps": result["steps"], "resumed": predict(home)}

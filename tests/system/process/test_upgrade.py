@@ -1,0 +1,153 @@
+"""Runs, tables and clients of an earlier version go on with this one.
+
+The long tests run that version's code. ``UPGRADE_FROM`` names it, as a Git revision or as a checkout
+with its own ``.venv``. The default is the last commit that has changed ``tests/releases``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from paramserver.checkpoint.storage.identity import init_storage
+from paramserver.rpc.wire.frames import PROTOCOL
+from tests.harness.durable import TIMEOUT, Shards
+from tests.harness.process import ROOT, THROTTLE_PATH, Hold, Running
+from tests.harness.releases import RELEASES, assert_expected, copy_case, old_client
+from tests.harness.releases.cases import CASES
+from tests.harness.releases.runs import NUMPY, write_inputs
+
+PACKAGES = ("paramserver", "nodes", "kernels")
+# tests/unit/test_releases.py reads the files of the other cases too.
+IN_CI = ("dense", "follow", "script", "tables")
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name in IN_CI else pytest.mark.long)
+        for name, case in CASES.items()
+        if case.resume
+    ],
+)
+def test_files_of_a_release_continue_as_they_did(tmp_path: Path, release: str, name: str) -> None:
+    home = copy_case(release, name, tmp_path)
+    assert_expected(home, CASES[name].resume(home))
+
+
+def start(code: Path, home: Path, module: str, *arguments: str, **env: str) -> Running:
+    """Start a module with the packages in the folder ``code``, and in its environment if it has one."""
+    path = os.pathsep.join([THROTTLE_PATH, str(code), str(code / "kernels")])
+    own = code / ".venv/bin/python"
+    python = str(own) if own.exists() else sys.executable
+    return Running(module, *arguments, cwd=home, python=python, PYTHONPATH=path, **NUMPY, **env)
+
+
+def git(*arguments: str) -> bytes:
+    return subprocess.check_output(["git", *arguments], cwd=ROOT, timeout=TIMEOUT)
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The code of the earlier version."""
+    source = os.environ.get("UPGRADE_FROM")
+    if source and Path(source).is_dir():
+        return Path(source).absolute()
+    if not (ROOT / ".git").exists():
+        pytest.skip("the Git history is missing")
+    revision = source or git("log", "-1", "--format=%H", "tests/releases").decode().strip()
+    code = tmp_path_factory.mktemp("old")
+    subprocess.run(["tar", "-xC", code], input=git("archive", revision, *PACKAGES), check=True)
+    return code
+
+
+LATER_CHANGES = [
+    ("paramserver/rpc/wire/frames.py", f"\nPROTOCOL = {PROTOCOL}", " + 1"),
+    (
+        "paramserver/rpc/wire/registry.py",
+        "    def register(cls: type[T]) -> type[T]:\n",
+        "        cls.added, cls.__annotations__['added'] = 7, int\n",
+    ),
+    ("paramserver/cluster/map.py", "    founded: bool = False\n", "    added: int = 7\n"),
+    ("paramserver/cluster/map.py", "    spec: TableSpec\n", "    added: int = 7\n"),
+    ("paramserver/config/spec/table.py", "    shapes: Any = None\n", "    added: int = 7\n"),
+    ("paramserver/checkpoint/manifest.py", '"paramserver-checkpoint", version=', "1 + "),
+]
+"""A file, a text in it, and what to insert after that text."""
+
+
+@pytest.fixture(scope="module")
+def new(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """This code as a later release, in which every message, the map and a table have a new field."""
+    code = tmp_path_factory.mktemp("new")
+    for package in PACKAGES:
+        shutil.copytree(ROOT / package, code / package)
+    for name, place, addition in LATER_CHANGES:
+        before, after = (code / name).read_text().split(place)
+        (code / name).write_text(before + place + addition + after)
+    return code
+
+
+@pytest.mark.long
+def test_tables_and_an_old_client_outlive_an_upgrade(
+    tmp_path: Path, old: Path, new: Path, zookeeper: str
+) -> None:
+    init_storage(tmp_path / "storage")
+    shutil.copy(old_client.__file__, tmp_path)
+    shard = (
+        "paramserver",
+        "start",
+        f"--zookeeper={zookeeper}/upgrade",
+        "--set=cluster.storage=storage",
+    )
+
+    @contextmanager
+    def cluster(code: Path) -> Iterator[str]:
+        with start(code, tmp_path, *shard) as first, start(code, tmp_path, *shard) as second:
+            running = Shards([first, second])
+            yield running.address
+            running.stop(signal.SIGTERM)
+
+    for before, (code, other) in enumerate([(old, new), (new, old)]):
+        with cluster(code) as address:
+            with start(old, tmp_path, "old_client", address, str(before)) as client:
+                assert client.process.wait(2 * TIMEOUT) == 0, client.stderr
+            with start(other, tmp_path, *shard) as refused:
+                assert refused.process.wait(TIMEOUT) == 3, refused.stderr
+                assert f"protocol {PROTOCOL + 1}" in refused.stderr
+
+
+@pytest.mark.long
+def test_a_stopped_run_resumes_to_the_model_of_an_undisturbed_one(
+    tmp_path: Path, old: Path, new: Path
+) -> None:
+    write_inputs(tmp_path, "dense")
+    train = ("paramserver", "train", "recipe.toml", "--epochs=100", "--peers=2", "--json")
+    hold, events = Hold(tmp_path, gradients=20), tmp_path / "out/events.jsonl"
+    with start(old, tmp_path, *train, "--output=out", **hold.env) as running:
+        running.wait_until(lambda: events.exists() and '"epoch"' in events.read_text())
+        running.signal(signal.SIGTERM)
+        stopped = running.finish()[1]
+    assert stopped["status"] == "stopped"
+    assert 0 < stopped["epochs"] < 100
+    resume = ("paramserver", "train", "--resume=out", "--json")
+    for code, arguments in [(new, resume), (old, (*train, "--output=undisturbed"))]:
+        with start(code, tmp_path, *arguments) as running:
+            assert running.finish()[0] == 0, running.stderr
+    models = [(tmp_path / run / "model.safetensors").read_bytes() for run in ("out", "undisturbed")]
+    digests = [hashlib.sha256(model).hexdigest() for model in models]
+    print(f"stopped after {stopped['steps']} steps; SHA-256: {digests}")
+    assert digests[0] == digests[1]
+    with start(old, tmp_path, *resume) as downgraded:
+        exit_code, result = downgraded.finish()
+    assert (exit_code, "has the format" in result["error"]) == (2, True)
