@@ -133,8 +133,8 @@ class CheckpointService:
     def begin_shutdown(self) -> None:
         """Record that this peer is about to exit; call this before `save`.
 
-        From now on, a table that stops accepting pushes for its last checkpoint does not resume on this
-        peer.
+        `save` pauses each table, so that its last checkpoint has every acknowledged push. A change of
+        the cluster map can normally end such a pause. After this call, it lasts until this peer exits.
         """
         self._writer.shutting_down = True
 

@@ -104,7 +104,10 @@ class ReplicationSender(Generic[S]):
             self._wake.set()
 
     def cancel_requests(self) -> None:
-        """Cancel all requests in flight. Their streams resume only after a `wake`."""
+        """Cancel the replication requests in flight; call this when the chain has changed.
+
+        The canceled requests are not retried. To send a stream's changes again, call `wake` for it.
+        """
         for task in self._in_flight:
             task.cancel()
 

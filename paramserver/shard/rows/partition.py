@@ -342,10 +342,14 @@ class RowPartition:
             self.trim(0, 0)
 
     def redo_logs(self, updates: int) -> list[Sequence[RowBlock]] | None:
-        """Return the redo logs of the last ``updates`` updates, oldest first, or None if any is gone.
+        """Return the changes that the next replica in the chain lacks if it is ``updates`` behind.
 
-        The oldest logs may be merged ones, so there may be fewer logs than updates. They are not
-        merged with later ones until the next call, or the successor would receive their rows again.
+        A redo log holds the rows as an update left them. To save memory, the partition merges the logs
+        of old updates, so one log may cover several. Until the next call, it keeps the merged logs that
+        it has returned apart from newer ones, so that the replica does not receive their rows twice.
+
+        Returns:
+            The redo logs, oldest first. None if some were discarded: the replica then needs a snapshot.
         """
         merged, self._merged, self._sent = self._merged, [], 0
         for log in merged:
