@@ -162,14 +162,15 @@ async def test_a_rotation_ends_only_the_credentials_from_before_it(
     )
     async with serving(echo, secret=keyring, tls=tls) as server:
         channel = await revoked.connect(server.address, SECONDS)
-        assert server.client_fingerprints() == [(YOU.name, [fingerprint(OLD)])]
+        name = f"{YOU.name} ({READER.grant})"
+        assert server.client_fingerprints() == [(name, [fingerprint(OLD)])]
         for secrets in PHASES[1:]:
             write_secrets(keyring.path, secrets)
             keyring.reload()
             for network in kept:
                 other = await network.connect(server.address, SECONDS)
                 await other.request(Query("x"), timeout=SECONDS)
-                assert (YOU.name, [*map(fingerprint, secrets)]) in server.client_fingerprints()
+                assert (name, [*map(fingerprint, secrets)]) in server.client_fingerprints()
                 await other.close()
         assert keyring.secrets == (NEW,)
         await until(lambda: channel.closed)

@@ -100,12 +100,16 @@ class Server:
         return list(self._connections)
 
     def client_fingerprints(self) -> list[tuple[str, list[str]]]:
-        """Return the name of each connected process, and the fingerprints of its secrets."""
-        found = {
-            (one.remote.name, *one.remote_fingerprints)
-            for one in self._connections
-            if one.remote.name and one.remote_fingerprints
-        }
+        """Return the name of each connected process, and the fingerprints of its secrets.
+
+        A client's name is random, so its credential is named too: that is what an operator renews.
+        """
+        found = set()
+        for connection in self._connections:
+            name, grant = connection.remote.name, connection.remote.grant
+            if name and connection.remote_fingerprints:
+                label = name if grant is None else f"{name} ({grant})"
+                found.add((label, *connection.remote_fingerprints))
         return [(name, fingerprints) for name, *fingerprints in sorted(found)]
 
     async def listen(self, host: str, port: int) -> str:
