@@ -19,7 +19,7 @@ from paramserver.client.retry import retry_until
 from paramserver.client.routing import Router, find_table
 from paramserver.client.sparse import SparseTableClient, sparse_table_spec
 from paramserver.client.table import TableClient
-from paramserver.client.values import concatenate, flatten, split_value, unflatten
+from paramserver.client.values import check_path, concatenate, flatten, split_value, unflatten
 from paramserver.cluster import ClusterMap, RemoteMap, TableEntry, last_change
 from paramserver.cluster.messages import AwaitRestore, CreateTable, DropTable, TablesChanged
 from paramserver.config import (
@@ -434,11 +434,11 @@ async def connect(
     if credential_file is not None:
         if secret_file:
             raise UserError("pass either secret_file or credential_file, not both")
-        secret = Path(str(credential_file))
+        secret = check_path("credential_file", credential_file)
     elif secret_file is None and not certificates.enabled:
         secret = read_default_secret(cluster, addresses)
     else:
-        secret = Keyring(Path(str(secret_file))) if secret_file else b""
+        secret = Keyring(check_path("secret_file", secret_file)) if secret_file else b""
     for peer in addresses:
         if not is_peer_address(peer):
             raise UserError(

@@ -12,7 +12,7 @@ from paramserver.base import Floats
 from paramserver.client.results import PushResult
 from paramserver.client.rows import RowCursor
 from paramserver.client.table import TableClient
-from paramserver.client.values import as_array, check_integer, to_numpy
+from paramserver.client.values import as_array, check_integer, check_path, to_numpy
 from paramserver.client.versions import read_one_step
 from paramserver.config import (
     LIBRARY_ROWS,
@@ -81,6 +81,8 @@ def as_ids(table: str, ids: object) -> Ids:
         exact = np.array(ids, object)  # NumPy makes floats of a list with both -1 and 2**63
         if all(type(id_) is int and -(1 << 63) <= id_ < 1 << 64 for id_ in exact.flat):
             array = (exact % (1 << 64)).astype(np.uint64)
+    if array.dtype.kind == "O" and array.ndim == 0:  # such as a set or a generator
+        raise UserError(f"{prefix} in a list or an array, not {type(ids).__name__}")
     if array.dtype.kind not in "iu":
         hint = ": hash strings to integers first" if array.dtype.kind in "SU" else ""
         raise UserError(f"{prefix}, not {array.dtype.name}{hint}")
@@ -349,7 +351,7 @@ class SparseTableClient:
         """
         from paramserver.client import parquet  # importing pyarrow is slow
 
-        return await parquet.write_batches(Path(path), self.dim, self.scan())
+        return await parquet.write_batches(check_path("path", path), self.dim, self.scan())
 
     async def import_parquet(
         self, path: str | Path, *, id_column: str = "id", weights_column: str = "weights"
@@ -376,7 +378,7 @@ class SparseTableClient:
         from paramserver.client import parquet  # importing pyarrow is slow
 
         self._require_no_steps()
-        source = parquet.RowSource(Path(path), self.dim, id_column, weights_column)
+        source = parquet.RowSource(check_path("path", path), self.dim, id_column, weights_column)
         batches, expire_after = await source.check(), self.spec.expire_after
         if expire_after is not None and batches > expire_after:
             raise UserError(

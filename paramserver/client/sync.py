@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
 from paramserver.base import Floats, run_loop
 from paramserver.client.connect import Client, connect
@@ -412,6 +412,12 @@ class SyncClient:
 
     def __repr__(self) -> str:
         return f"<SyncClient of {self._client!r}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a client and its tables cannot be copied or sent to another process: pass the address "
+            "and the table's name, and connect there"
+        )
 
     def __enter__(self) -> SyncClient:
         return self

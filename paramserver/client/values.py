@@ -10,8 +10,10 @@ from __future__ import annotations
 import contextlib
 import math
 import operator
+import os
 import sys
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -24,6 +26,7 @@ from paramserver.config import (
     Shape,
     Shapes,
     TableSpec,
+    expand_path,
     index_path,
     key_path,
 )
@@ -204,8 +207,11 @@ def concatenate(table: str, arrays: Arrays, spec: TableSpec) -> Floats:
 
 def _format_mismatches(arrays: Arrays, expected: dict[str, Shape]) -> str:
     """Describe how the given arrays differ from those that the table expects."""
+    # One unexpected array comes first. If all names have a wrong prefix, the missing ones would
+    # otherwise fill the message, and hide the cause.
+    unexpected = [path for path in arrays if path not in expected]
     mismatches = []
-    for path in {**expected, **arrays}:
+    for path in [*unexpected[:1], *expected, *unexpected[1:]]:
         name = f"{path!r:.80}" if path else "an array"
         if path not in arrays:
             mismatches.append(f"{name} of shape {[*expected[path]]}, which is missing")
@@ -268,3 +274,23 @@ def check_number(
             f"{name} must be a finite number from {low:g} to {high:g}, not {number!r:.50}"
         )
     return float(value)
+
+
+def check_path(name: str, path: object) -> Path:
+    """Convert the argument ``name`` to a local path, and expand a leading ``~``.
+
+    Raises:
+        UserError: The argument is not a local path. The message does not quote it, because a caller may
+            have passed a credential in place of its file's name.
+    """
+    if not isinstance(path, str | os.PathLike):
+        raise UserError(f"{name} must be one path, not {type(path).__name__}")
+    text = os.fsdecode(path)
+    if "\n" in text or "PRIVATE KEY-----" in text:
+        raise UserError(f"{name} must be the path of a file, not its content")
+    if "://" in text:
+        raise UserError(f"{name} must be a local path, not a URL")
+    try:
+        return expand_path(text)
+    except ValueError as error:
+        raise UserError(f"{name}: {error}") from None

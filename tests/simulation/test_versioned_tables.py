@@ -18,6 +18,7 @@ from paramserver.errors import (
     NotReady,
     Rejected,
     RolledBack,
+    TableExists,
     UnknownTable,
     UserError,
 )
@@ -207,6 +208,8 @@ async def nothing_but_a_finite_version_changes_the_table(world: DurableCluster) 
     assert await newest(table) == (0, 0)
     with pytest.raises(UserError, match="versioned=True"):
         await (await world.client.create_table("plain", ones)).publish(ones)
+    with pytest.raises(TableExists, match="versioned=True, not False"):
+        await world.client.create_table("t", ones, exist_ok=True)
 
 
 @pytest.mark.parametrize(

@@ -152,6 +152,8 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
     """Describe the first few differences between two table specs; empty if they are equal."""
     if existing.rows.keys() != requested.rows.keys():
         return "sparse rows" if existing.rows else "dense weights, not sparse rows"
+    if existing.is_versioned != requested.is_versioned:
+        return f"versioned={existing.is_versioned}, not {requested.is_versioned}"
     old, new = _flatten_spec(existing), _flatten_spec(requested)
     diffs = [
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"

@@ -61,7 +61,7 @@ class TableDocument(TypedDict):
 
     Attributes:
         size: The number of dense values; 0 in a sparse table.
-        optimizer: The name of the shards' optimizer.
+        optimizer: The name of the shards' optimizer, or "versioned" for a table that has none.
         rows: The sparse tables by name.
         slices: The number of slices.
         replicas: The smallest number of replicas of any slice.
@@ -264,9 +264,10 @@ def describe_tables(
             served[primary] += block.slices
             backups.update(dict.fromkeys(others, block.slices))
         spec = entry.spec
+        optimizer = (spec if spec.size else spec.sparse_tables[0][1]).optimizer
         documents[name] = {
             "size": spec.size,
-            "optimizer": (spec if spec.size else spec.sparse_tables[0][1]).optimizer.name,
+            "optimizer": "versioned" if spec.is_versioned else optimizer.name,
             "rows": describe_rows(cluster_map, name, rows),
             "slices": entry.slices,
             "replicas": min(len(chain.members) for chain in cluster_map.chains_of(name)),

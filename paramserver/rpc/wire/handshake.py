@@ -352,7 +352,7 @@ def secret_mismatch(
         return AuthenticationFailed(
             f"{server} has a secret, and {client} was given none: give it the same file: copy "
             f"{default} from the machine that started the cluster, or pass --secret-file FILE, "
-            "which a loopback address always needs"
+            "which a loopback address always needs; in Python, pass credential_file or secret_file"
         )
     return AuthenticationFailed(
         f"{server} has no secret, and {client} was given one: leave out --secret-file "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import gc
 import os
 import signal
@@ -260,6 +261,8 @@ def test_client_closes_when_unreferenced_and_rejects_use_after_fork(shard: str) 
     table = paramserver.connect_sync(shard).create_table("t", [1.0])
     gc.collect()
     assert table.pull().tolist() == [1.0]
+    with pytest.raises(TypeError, match="connect there"):
+        copy.deepcopy(table)
     child = os.fork()
     if not child:
         try:

@@ -42,7 +42,8 @@ async def test_any_ids_and_weights_survive_parquet_bit_for_bit(
         table = await client.create_sparse_table("t", dim=3, slices=2)
         copy = await client.create_sparse_table("c", dim=3, slices=3, admit_after=2, expire_after=3)
         await table.set(ids, weights)
-        assert await table.export_parquet(tmp_path / "t") == 600
+        monkeypatch.setenv("HOME", str(tmp_path))
+        assert await table.export_parquet("~/t") == 600
         assert await copy.import_parquet(tmp_path / "t") == 600
         assert (await copy.pull(ids)).tobytes() == weights.tobytes()
         assert len(await scanned(copy)) == 600
@@ -78,6 +79,10 @@ async def test_the_last_duplicate_counts_and_bad_input_changes_nothing(
             await table.set([1, 2], [0, 0])
         with pytest.raises(UserError, match="batch_size"):
             await anext(table.scan(batch_size=-1))
+        with pytest.raises(UserError, match="not a URL"):
+            await table.import_parquet("s3://bucket/t")
+        with pytest.raises(UserError, match="in a list or an array, not set"):
+            await table.delete({1})
         await table.set([], [])
         await table.delete([])
         assert await scanned(table) == {1: [3.0], 2: [4.0]}

@@ -48,6 +48,14 @@ def test_bad_arguments(arguments: str, cause: str, tmp_path: Path) -> None:
     assert cause in done.stderr
 
 
+def test_a_credential_in_place_of_its_path_is_not_quoted(tmp_path: Path) -> None:
+    issue(tmp_path, "a")
+    text = (tmp_path / "a.credential").read_text()
+    for content in text, text.replace("\n", ""), text.encode(), json.loads(text):
+        with pytest.raises(UserError, match=r"^credential_file must be [a-z, ]+$"):
+            connect_sync("127.0.0.1:1", credential_file=content)
+
+
 def test_wrong_files_are_named_before_connecting(tmp_path: Path) -> None:
     issue(tmp_path, "a")
     credential, secret = tmp_path / "a.credential", tmp_path / SECRET_FILE

@@ -161,6 +161,12 @@ def test_mismatch_error_names_the_array(value: Any, text: str) -> None:
     assert "\n" not in str(caught.value)
 
 
+def test_mismatch_error_shows_a_wrong_prefix() -> None:
+    model = dict.fromkeys("abcdefgh", 1.0)
+    with pytest.raises(UserError, match=r"no 'module\.a' .* 'a' of shape"):
+        flatten("t", {f"module.{name}": 1.0 for name in model}, spec_of(model))
+
+
 def test_wrong_shape_error_names_both_shapes() -> None:
     spec = spec_of(np.ones((3, 2)))
     for value in (np.ones(6), [1.0] * 6, [ONE] * 6):
