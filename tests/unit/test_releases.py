@@ -84,7 +84,7 @@ def test_which_changes_are_compatible(fields: dict, version: int, problem: str) 
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if case.read])
 def test_models_predict_as_they_did(tmp_path: Path, release: str, name: str) -> None:
     home = copy_case(release, name, tmp_path)
-    assert_expected(home, CASES[name].read(home))
+    assert_expected(home, "read", CASES[name].read(home))
 
 
 @every_release

@@ -13,7 +13,7 @@ __main__     the command that records a release
 import json
 import shutil
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -34,9 +34,10 @@ def copy_case(release: str, case: str, parent: Path) -> Path:
     return home
 
 
-def assert_expected(home: Path, results: Results) -> None:
+def assert_expected(home: Path, use: Literal["read", "resume"], results: Results) -> None:
     """Compare results with those that the release itself got. Other CPUs may round differently."""
-    expected = json.loads((home / EXPECTED_FILE).read_text())
+    expected = json.loads((home / EXPECTED_FILE).read_text())[use]
+    assert results.keys() == expected.keys()
     for name, value in results.items():
         if np.asarray(value).dtype.kind == "f":
             np.testing.assert_allclose(value, expected[name], rtol=1e-4, atol=1e-5, err_msg=name)

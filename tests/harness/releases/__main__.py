@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from paramserver import __version__
-from tests.harness.releases import DIRECTORY, EXPECTED_FILE, Results
+from tests.harness.releases import DIRECTORY, EXPECTED_FILE
 from tests.harness.releases.cases import CASES, LISTS, Case
 from tests.harness.releases.lists import to_text
 
@@ -29,9 +29,8 @@ def record_case(case: Case, target: Path) -> None:
         shutil.copytree(written, kept, ignore=_NOT_KEPT)
         shutil.rmtree(written)  # the files name this folder, but must not need it
         shutil.copytree(kept, used)
-        expected: Results = {}
-        for use in filter(None, (case.read, case.resume)):
-            expected |= use(used)
+        uses = {"read": case.read, "resume": case.resume}
+        expected = {name: use(used) for name, use in uses.items() if use is not None}
         (kept / EXPECTED_FILE).write_text(json.dumps(expected, indent=1) + "\n")
         shutil.copytree(kept, target)
 

@@ -42,7 +42,7 @@ IN_CI = ("dense", "follow", "script", "tables")
 )
 def test_files_of_a_release_continue_as_they_did(tmp_path: Path, release: str, name: str) -> None:
     home = copy_case(release, name, tmp_path)
-    assert_expected(home, CASES[name].resume(home))
+    assert_expected(home, "resume", CASES[name].resume(home))
 
 
 def start(code: Path, home: Path, module: str, *arguments: str, **env: str) -> Running:
