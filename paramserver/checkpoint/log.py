@@ -148,7 +148,7 @@ class CheckpointLog:
         self._summaries: dict[bytes, Summary] = {}  # by the hash of their manifests
 
     def listing(self) -> LogListing:
-        """Read the state of the log without changing it."""
+        """List the log's checkpoints and its next free position. Unlike `open`, this fences nobody."""
         sizes = self.directory.list("log")
         found = [(*parse_position(key), size) for key, size in sizes.items()]
 
@@ -438,7 +438,11 @@ class CheckpointLog:
         self._delete(filter(_own_position, self.directory.list("")))
 
     def drop(self, *, fence: bool = True) -> None:
-        """Delete all checkpoints. If ``fence`` is True, leave a tombstone that stops their writers."""
+        """Delete all checkpoints of a table that was dropped.
+
+        If ``fence`` is True, a marker file (the tombstone) stays in the log, so that a writer that is
+        still running cannot commit another checkpoint.
+        """
         self.directory.create(_TOMBSTONE, b"")
         self.clear()
         if not fence:

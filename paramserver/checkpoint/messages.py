@@ -71,9 +71,11 @@ class Increment(NamedTuple):
 
 
 class PendingFile(NamedTuple):
-    """A file that a shard wants its driver to write or read: file ``number`` of a ``slice``.
+    """A checkpoint file that a shard needs the run's driver to write or read for it.
 
-    ``size`` is the number of bytes to write, and 0 for a file to read.
+    A shard without access to the run's checkpoints lists such files in `TransferStatus`, and the driver
+    moves each with `RelayFile`. ``number`` identifies the file among those of the ``slice``. ``size``
+    is the number of bytes to write, and 0 for a file to read.
     """
 
     slice: Count
@@ -204,7 +206,11 @@ class EndCheckpoint(RequestMessage[Acknowledged]):
 
 @message(232)
 class ReportCheckpoints(RequestMessage[Acknowledged]):
-    """Tell the leader the (name, attempt, Unix time) of tables' newest checkpoints."""
+    """Tell the leader when durable tables were last checkpointed, for recording in the cluster map.
+
+    Each entry of ``tables`` has a table's name, its attempt, and the Unix time of its newest
+    checkpoint.
+    """
 
     tables: list[tuple[str, int, Seconds]]
 

@@ -56,7 +56,10 @@ def checksums_tensor(table: str) -> str:
 
 
 def row_tensors(table: str, rows: int, dim: int) -> dict[str, TensorInfo]:
-    """Describe a model file's tensors for a sparse table's keys, weights and checksums."""
+    """Return the name, type and shape of each tensor that stores a sparse table in a model file.
+
+    The three tensors hold the keys, the weights and the checksums of ``rows`` rows of ``dim`` weights.
+    """
     return {
         keys_tensor(table): TensorInfo("U64", (rows,)),
         weights_tensor(table): TensorInfo("F32", (rows, dim)),
@@ -225,7 +228,8 @@ class MappedRows:
 def dense_part(model: Path) -> Iterator[Path]:
     """Yield a temporary path for a model's dense tensors, and delete that file afterwards.
 
-    The caller adds the rows while it copies the file to ``model``, so ``model`` is never incomplete.
+    Use this to save a model that has sparse tables. Write the dense tensors to the temporary path, and
+    then call `add_rows` with ``model`` as its target. No reader then finds ``model`` without its rows.
     """
     path = model.with_name(f".{model.name}.dense")
     try:

@@ -56,7 +56,10 @@ def write_saved_map(directory: Directory, cluster_map: ClusterMap) -> None:
 async def keep_map_saved(
     view: MapView, write: Callable[[ClusterMap], Awaitable[None]], identity: str | None = None
 ) -> None:
-    """Call ``write`` whenever a table is created, dropped or moved, until canceled.
+    """Keep a saved copy of the cluster map up to date, so that a restarted cluster can read it.
+
+    Run this as a background task. Until it is canceled, it calls ``write`` whenever a table is created,
+    dropped or moved.
 
     Args:
         view: The cluster map.

@@ -176,7 +176,7 @@ class Router:
         self._groups: dict[tuple[int, ...], list[SliceGroup]] = {}  # in that map; see `groups`
 
     def record_progress(self, size: int) -> None:
-        """Add ``size`` bytes to `transferred`."""
+        """Count ``size`` more bytes in `transferred`, to show that a slow request is not stuck."""
         self.transferred += size
 
     @property

@@ -69,7 +69,10 @@ def get_run_config(
 def cluster_flags(
     join: str | None, zookeeper: str | None, secret_file: str | Path | None
 ) -> dict[str, object]:
-    """Return the configuration keys for the arguments that select a running cluster.
+    """Convert a Python caller's ``zookeeper`` and ``secret_file`` to overrides of the configuration.
+
+    The result maps keys such as ``cluster.secret_file`` to the values that were given. ``join`` is only
+    checked, because it is not part of the configuration.
 
     Raises:
         UserError: ``join`` is not an address, or is combined with ``zookeeper``.

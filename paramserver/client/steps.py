@@ -45,7 +45,10 @@ MAX_ORDERING_DELAY = 0.25
 
 @dataclass(slots=True)
 class Overlapped:
-    """The state with which a BSP push overlaps the backward pass before it and the next forward pass.
+    """Lets a BSP worker transfer slices to and from other hosts while it is still computing.
+
+    The worker creates one for each step. It stages the gradients of finished slices during the backward
+    pass, and begins the next forward pass while the new weights are still arriving.
 
     Attributes:
         staged: For each slice that was sent ahead, the task that returns its token, or 0 if it failed.
@@ -216,7 +219,11 @@ class StepPush:
 
     @property
     def was_ignored(self) -> bool:
-        """True if all slices already had the sums, and this push's own retries do not explain that."""
+        """True if the push had no effect, because all slices had its sums from an earlier push.
+
+        Read this after `send`. It is False if the slices may have got the sums from this push itself,
+        in requests whose replies were lost.
+        """
         return self.result.duplicate and len(self._unanswered) < len(self._squares)
 
     def _is_outdated(self, entry: TableEntry) -> bool:

@@ -381,7 +381,10 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
     def import_parquet(
         self, path: str | Path, *, id_column: str = "id", weights_column: str = "weights"
     ) -> int:
-        """Set the rows of a file, and return their number; see `SparseTableClient.import_parquet`."""
+        """Read rows from Parquet, `set` them in the table, and return their number.
+
+        See `SparseTableClient.import_parquet` for the arguments and errors.
+        """
         return self._client.call(
             self._table.import_parquet(path, id_column=id_column, weights_column=weights_column)
         )

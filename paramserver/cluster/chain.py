@@ -275,7 +275,11 @@ class Replica(Generic[C]):
         return self._start_batch(match_index, self.last_index, changes, now)
 
     def next_heartbeat(self, now: float) -> Batch[C] | None:
-        """Return an empty batch if an acknowledgment is needed and no batch is in flight."""
+        """Return a batch without changes, with which the next replica can confirm the chain version.
+
+        The result is None if no acknowledgment is needed, if another batch is in flight, or if the
+        next replica needs a snapshot first.
+        """
         match_index = self._match_index
         needs_ack = self._requested_seq > self._acked_seq
         if match_index is None or self._in_flight is not None or not needs_ack:

@@ -51,9 +51,11 @@ class PeerGone(Exception):
 
 
 async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
-    """Return True if a peer's address refuses connections, or now belongs to another peer.
+    """Probe a peer, and return True if its process has exited.
 
-    A dying process closes its sockets one by one, so a probe that fails otherwise is repeated.
+    The scheduler uses this to detect dead workers. A peer has exited if its address refuses
+    connections, or if a peer with another name answers there. A dying process closes its sockets one by
+    one, so a probe that fails otherwise is repeated.
     """
     for _ in range(EXIT_PROBES):
         try:
@@ -66,7 +68,11 @@ async def has_exited(pool: ConnectionPool, name: str, address: str) -> bool:
 
 
 async def is_gone(pool: ConnectionPool, member: Member) -> bool:
-    """Return True if a peer's address refuses connections, or belongs to another incarnation."""
+    """Return True if a member's process has ended, so that a recovery need not wait for it.
+
+    It has ended if its address refuses connections, or belongs to another peer or incarnation. A member
+    that is only silent may still be alive, so the result for it is False.
+    """
     try:
         connection = await pool.connection(member.address, PROBE_TIMEOUT)
     except ParamserverError as error:

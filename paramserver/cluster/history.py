@@ -97,7 +97,10 @@ def _ancestors(parents: list[ClusterMap], tables: dict[str, TableEntry]) -> dict
 
 
 def last_change(cluster_map: ClusterMap, table: str) -> MapVersion:
-    """Return the version of the map in which a table's chains, or its run's scheduler, last changed."""
+    """Return the version of the map in which a table's chains, or its run's scheduler, last changed.
+
+    Pass the result to `ClusterMap.has_seen` to learn whether another map includes that change.
+    """
     entry, run = cluster_map.tables[table], cluster_map.run_of(table)
     return MapVersion(entry.timeline, max(entry.chain_version, run.chain_version if run else 0))
 

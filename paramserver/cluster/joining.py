@@ -33,7 +33,11 @@ ADDRESS_ADVICE = "an address that the other machines can reach, in --listen or c
 
 
 def coordinator_hosts(cluster: ClusterConfig, join: str | None) -> list[str]:
-    """Return the host of ``join``, or else ZooKeeper's hosts; none for the coordinator's own peer."""
+    """Return the hosts that a peer connects to in order to reach the coordinator.
+
+    These are the host of the address ``join`` if it is given, and otherwise ZooKeeper's hosts. The list
+    is empty for a peer that hosts the coordinator itself.
+    """
     if join is not None:
         return [split_address(join)[0]]
     zookeeper = cluster.zookeeper.address
@@ -59,7 +63,10 @@ async def advertised_host(cluster: ClusterConfig, join: str | None) -> str:
 async def verify_membership(
     me: PeerId, members: Members, pool: ConnectionPool, *, join: str | None, timeout: float
 ) -> None:
-    """Connect to the newest members until one accepts this peer's handshake.
+    """Check that the cluster's members accept this peer; call this before `register`.
+
+    The peer connects to the newest members until one accepts its handshake. The check also passes if
+    none of them responds.
 
     Any process with write access to ZooKeeper can register there. Only the shared secret, which
     both sides prove in the handshake, makes it a peer of the cluster.

@@ -122,7 +122,10 @@ class Chain(NamedTuple):
         return self._replace(members=(*self.target, *replaced), handoff=True)
 
     def repaired(self, members: tuple[Member, ...], joining: Member | None) -> Chain:
-        """Return the chain with the given members and joining replica, and with any move canceled."""
+        """Return this chain with the replicas that the leader has chosen for it after a failure.
+
+        Any rebalancing of the chain is canceled, by clearing its ``target``.
+        """
         handoff = self.handoff and len(members) > 1
         return self._replace(members=members, joining=joining, target=(), handoff=handoff)
 
@@ -214,7 +217,11 @@ class TableEntry(FrozenModel):
         return spec.model_dump(mode="json", exclude_defaults=True)
 
     def with_blocks(self, blocks: tuple[Block, ...]) -> TableEntry:
-        """Return this entry with other chains. Unlike `model_copy`, it keeps no cached property."""
+        """Return a copy of this entry whose slices are placed on the chains in ``blocks``.
+
+        Use this instead of `model_copy`, which would keep cached properties that describe the old
+        chains.
+        """
         fields = {key: getattr(self, key) for key in TableEntry.model_fields}
         return TableEntry.model_validate(fields | {"blocks": blocks})
 
@@ -423,7 +430,11 @@ class ClusterMap(FrozenModel):
         return None
 
     def has_tables_of(self, spec: RunSpec) -> bool:
-        """Return True if the map holds a run's tables as ``spec`` describes them."""
+        """Return True if the map has a run's table, with the settings that ``spec`` asks for.
+
+        If an active run was resubmitted with other table settings, the result is False until the leader
+        has recreated the table.
+        """
         entry = self.tables.get(spec.table_name)
         return entry is not None and entry.spec == spec.table
 

@@ -48,7 +48,11 @@ class LinkMonitor:
         self._unreachable: dict[ReplicationLink, None] = {}
 
     def record_failure(self, link: ReplicationLink, error: ParamserverError) -> None:
-        """Record a network or out-of-memory failure. Any other error proves that the link works."""
+        """Record that a replication request has failed, so that a broken link becomes `unreachable`.
+
+        Only network errors and a lack of memory count. Any other error proves that the link works, and
+        clears its earlier failures.
+        """
         now = self._clock()
         if not isinstance(error, RequestFailed | OutOfMemory):
             self.reset(link)

@@ -178,7 +178,11 @@ class Applier:
             raise ConnectionLost("this shard is shutting down") from None
 
     async def run_replay(self, table: ShardTable, replay: Callable[[Runners, CodecRunner], T]) -> T:
-        """Call ``replay`` with a table's optimizers on the applier's thread, between two jobs."""
+        """Run a backup's replay of updates from their gradients, and return its result.
+
+        ``replay`` is called on the applier's thread, between two jobs, with the table's optimizers and
+        the runner of codecs.
+        """
         return await self.run_codec(partial(self._on_device, replay, await self._prepare(table)))
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
@@ -205,10 +209,10 @@ class Applier:
         return self._inline_runners.get(table.optimizer)
 
     def job_runner(self, table: ShardTable) -> Callable[[Job], None] | None:
-        """Return a function with which another thread can run a table's optimizers on its own arrays.
+        """Return a function with which a lone peer's worker runs a table's optimizers during a burst.
 
-        That thread takes turns with the applier's in using the device. The result is None if the
-        optimizers are not compiled yet.
+        The worker calls it on its own thread and arrays, and takes turns with the applier's thread in
+        using the device. The result is None if the optimizers are not compiled yet.
         """
         if any(optimizer not in self._optimizers for optimizer in table.optimizers):
             return None

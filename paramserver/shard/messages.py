@@ -37,7 +37,11 @@ RowCounts = Annotated[tuple[Count, ...], Field(max_length=MAX_SPARSE_TABLES)]
 
 
 class SliceRef(NamedTuple):
-    """A slice index and the chain version that the sender knows for it."""
+    """Names a slice in a request, with the chain version from the sender's cluster map.
+
+    A shard that knows another chain version refuses the request, because one of the two maps is
+    outdated.
+    """
 
     slice: int
     chain_version: int
@@ -318,7 +322,10 @@ class JoinRound(RequestMessage[PushReply]):
 
 @message(203)
 class AwaitRound(RequestMessage[PushReply]):
-    """Wait until the rounds of a `JoinRound` are committed, and close them if the ``rules`` say so."""
+    """Wait until a change that a worker has sent with `JoinRound` is applied and committed.
+
+    While the request waits, the shard closes each slice's DiLoCo round once the ``rules`` allow it.
+    """
 
     table: str
     worker: Name
@@ -439,10 +446,14 @@ class ClaimReply:
 
 @message(140)
 class ClaimTable(RequestMessage[ClaimReply]):
-    """Ask `COMMIT_SLICE` to accept versions only with ``token``; see `WRITER_IDS`.
+    """Make the sender the only writer of a versioned table, and fence the earlier writers.
 
-    The claim takes effect only if its number follows that of the last one, so a request that arrives
-    late displaces nobody. With ``if_empty``, the table must also have no version yet.
+    A client sends this to the primary of `COMMIT_SLICE` before it first publishes, and again after a
+    failure. The claim has succeeded if the reply has the same ``token``.
+
+    The token contains the number of the claim; see `WRITER_IDS`. That number must be one more than the
+    last claim's, so a request that arrives late displaces nobody. With ``if_empty``, the table must
+    also have no version yet.
     """
 
     table: str
@@ -470,7 +481,11 @@ class WriteVersion(RequestMessage[VersionReply]):
 
 @message(144)
 class AwaitVersion(RequestMessage[VersionReply]):
-    """Ask `COMMIT_SLICE` for its version, once that is ``minimum`` or ``wait`` seconds have passed."""
+    """Ask for the number of a versioned table's newest published version, before pulling it.
+
+    A reader sends this to the primary of `COMMIT_SLICE`. The shard waits until the number is at
+    least ``minimum``, for up to ``wait`` seconds, and then replies in either case.
+    """
 
     table: str
     slices: list[SliceRef]

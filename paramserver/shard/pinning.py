@@ -62,7 +62,9 @@ def pin_snapshot(slice_: Slice) -> SliceSnapshot:
 
 
 def can_pin_previous(spec: TableSpec) -> bool:
-    """Return True if the slices of a table retain their whole state from before their last update.
+    """Return True if a checkpoint can still save a table's slices as they were one update ago.
+
+    A checkpoint needs this when only some slices have applied a BSP step; see `PinWork`.
 
     BSP slices retain the weights of the previous step, and the undo log of their rows includes the
     rows' optimizer state. The optimizer state of dense weights, however, is updated in place.

@@ -187,7 +187,9 @@ class Shard:
     def begin_steps(
         self, name: str, attempt: int, worker: PeerId, step: int, previous: StepTransaction | None
     ) -> StepTransaction | None:
-        """Let a ``worker`` of this peer apply the steps of a dense BSP table itself, from ``step`` on.
+        """Begin a burst, in which this peer's ``worker`` applies BSP steps without pushing them.
+
+        The burst updates the dense table ``name``, from ``step`` on.
 
         Returns:
             The transaction, which continues ``previous`` if it can. None if the worker must push the

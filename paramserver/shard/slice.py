@@ -298,7 +298,11 @@ class Slice(SliceState):
             subscriber(self)
 
     def overwrite(self, array: Floats) -> None:
-        """Replace the current weights, which are a tentative version of a versioned table."""
+        """Replace the weights that an unfinished publication has left in a versioned table's slice.
+
+        Call this when a writer sends that version number again under a new fencing token. Unlike
+        `publish`, it advances neither the update count nor the step.
+        """
         self.install([array], self.n, self.step)
         if not self.replicated:
             self.committed = self.current
@@ -318,7 +322,11 @@ class Slice(SliceState):
             subscriber(self)
 
     def trim_rows(self, unacknowledged: int) -> None:
-        """Free the undo and redo logs of row updates that no reader or successor can need any more."""
+        """Free the logs of row updates that are no longer needed; call this after a commit.
+
+        Undo logs let readers see the rows of an earlier version. Redo logs are kept for the last
+        ``unacknowledged`` updates, which the next replica in the chain may still lack.
+        """
         if self.rows is not None and self.committed is not None:
             uncommitted = self.n - self.committed.n
             retained = self.retained_steps if self.has_steps else 0

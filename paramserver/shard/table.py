@@ -140,11 +140,17 @@ class ShardTable:
         return self.has_steps and has_backups and not self.in_transition
 
     def transferred(self) -> int:
-        """Return a running count of the bytes that slow transfers to the backups have moved."""
+        """Return a running count of the bytes that slow transfers to the backups have moved.
+
+        A request that waits for a commit watches this count, and does not time out while it grows.
+        """
         return self.replication.transferred if self.replication is not None else 0
 
     def replays_steps(self, slice_: Slice) -> bool:
-        """Return True if the gradients of a slice's steps are to be kept for its backup."""
+        """Return True if a slice's backup may replay BSP steps instead of receiving their results.
+
+        The primary must then keep each step's gradient, in order to send it to the backup.
+        """
         return self.replication is not None and self.replication.replays_steps(slice_)
 
     def shares_state(self, slice_: Slice) -> bool:
