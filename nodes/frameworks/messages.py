@@ -80,7 +80,10 @@ class ScriptSetup:
 
 @message(246)
 class FindScriptRun(RequestMessage[ScriptSetup]):
-    """Ask a driver whether it drives the script's run ``run``, or any if that is None."""
+    """Ask a driver for the `ScriptSetup` that a worker needs before it starts its script.
+
+    The request fails if the driver's run is not called ``run``. With None, any name is accepted.
+    """
 
     run: Name | None
 
@@ -91,7 +94,7 @@ class ScriptDirective:
 
     Attributes:
         accepted: True once the driver has accepted the worker's description.
-        end: If set, the worker must exit in this way.
+        end: If set, the worker must exit, with this exit code and error.
         grants_main: The answer to `ReportScript.claims_main`, or None if the worker must ask again.
     """
 
@@ -102,15 +105,15 @@ class ScriptDirective:
 
 @message(244)
 class ReportScript(RequestMessage[ScriptDirective]):
-    """A worker's periodic report to its driver.
+    """A worker's periodic report to its driver, with its script's output and progress.
 
     From the time that the script calls ``prepare`` until the driver accepts it, the request's body
     holds the script's `Description` as JSON.
 
     Attributes:
         run: The run's name.
-        name: Its peer's name.
-        incarnation: Its peer's incarnation.
+        name: The worker's name.
+        incarnation: The worker's incarnation.
         main: True if it is the main worker.
         step: The number of steps that its script has taken, or `SETUP`.
         lines: What the script has printed since the last report.
@@ -118,7 +121,8 @@ class ReportScript(RequestMessage[ScriptDirective]):
         end: How the script has ended, if it has.
         last: True if the worker is about to exit.
         speaks: True if the user is to see its output: it is the main worker, or there is none.
-        rejection: If ``end`` may be due to joining a run in progress, what becomes of the worker.
+        rejection: Set if the script may have failed only because it joined a run in progress. It says
+            whether the worker tries again at the start of an epoch, or exits.
         claims_main: True if its script asks, before it joins, whether it will be the main worker.
     """
 

@@ -50,9 +50,10 @@ DURATION_KEYS = r"train\.epochs$|early_stopping\."
 
 @contextlib.contextmanager
 def resume_source(output: Path | None) -> Iterator[Path | None]:
-    """Yield ``output`` if there is a run to resume in it, and None if a new run starts there.
+    """Decide what ``--resume auto`` does: yield ``output`` if it has a checkpoint, and else None.
 
-    The run belongs inside the context, because it takes the directory's lock only later.
+    Start the run inside this context. If another process locks the directory before the run does, the
+    context turns that error into `TryAgain`.
 
     Raises:
         UserError: There is no output, or it has the remains of checkpoints.

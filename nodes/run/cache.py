@@ -138,6 +138,9 @@ class Cache:
     def hold(self, digest: str) -> EntryLock:
         """Create a dataset's directory if necessary, and protect it from eviction.
 
+        The protection lasts until the returned lock is released or garbage collected, so keep the lock
+        for as long as the dataset is in use.
+
         Raises:
             NotReady: The cache is not writable.
         """

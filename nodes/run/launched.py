@@ -152,5 +152,8 @@ class LaunchedPeers:
         self.supervisor.needed = workers, shards
 
     def observe(self, state: RunDocument) -> None:
-        """Record that the run has started. From now on it needs only one worker and one shard."""
+        """Tell the supervisor that the run has started, and now needs only one worker and one shard.
+
+        Call this whenever the driver receives the run's status. The content of ``state`` is not used.
+        """
         self.supervisor.run_started, self.supervisor.needed = True, (1, 1)

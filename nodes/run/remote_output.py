@@ -151,9 +151,11 @@ class RemoteOutput:
                 shutil.rmtree(self.directory, ignore_errors=True)
 
     def link_saved_data(self, sources: Iterable[Path | None]) -> None:
-        """Link the in-memory data that an earlier attempt saved into the directory, for upload.
+        """Link a resumed run's saved training data into `directory`, so that it is uploaded too.
 
-        ``sources`` are the paths of the run's data. Paths of the user's own files are ignored.
+        A run on in-memory arrays or data frames saves them as files in its directory, but may be
+        resumed in another directory. ``sources`` are the paths of the run's data. Paths of the user's
+        own files are ignored.
         """
         home = self._checkpoint.home if self._checkpoint is not None else None
         for path in sources:

@@ -49,7 +49,9 @@ def random_words(seed: int, stream: int, index: int, count: int) -> npt.NDArray[
 def example_words(
     seed: int, stream: int, epoch: int, examples: npt.NDArray[np.int64], count: int
 ) -> npt.NDArray[np.uint32]:
-    """Return random 32-bit words [examples, count]. No example's words depend on the other examples.
+    """Return ``count`` random 32-bit words for each example, for uses such as image augmentation.
+
+    The result is [examples, count]. An example gets the same words in whichever minibatch it is.
 
     The Philox counter is (example, example's high bits and block, epoch, stream).
     """

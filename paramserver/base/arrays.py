@@ -33,9 +33,10 @@ def to_scalar(value: Any) -> Any:
 
 
 def to_builtin(value: Any) -> Any:
-    """Return a copy of an option's value in which arrays are lists, and their scalars are Python's.
+    """Convert the arrays and NumPy scalars in a user's argument to Python lists and numbers.
 
-    This applies to anything with a ``tolist`` method, also inside dicts, lists and tuples.
+    Anything with a ``tolist`` method is converted, also inside dicts, lists and tuples. The argument
+    itself is not changed.
     """
     if type(value) in (str, int, float, bool):  # the common case, for speed
         return value

@@ -80,8 +80,9 @@ def write_atomic(path: Path, data: bytes) -> None:
 def open_atomic(path: Path, *, concurrent: bool = False) -> Iterator[BufferedWriter]:
     """Open a file that replaces ``path`` at the end of the block, unless the block raises.
 
-    With ``concurrent``, the temporary file gets a hidden, random name, so that several writers of one
-    path cannot mix their data. The next writer then does not replace what a killed one has left.
+    Set ``concurrent`` if several writers may write ``path`` at once. Each then gets a temporary file
+    with a hidden, random name, so that they cannot mix their data. The drawback is that a killed
+    writer's temporary file stays behind, because the next writer does not reuse its name.
 
     Raises:
         NotReady: The disk is full, or the directory is not writable.

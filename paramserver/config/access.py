@@ -49,7 +49,11 @@ class Grant(NamedTuple):
         return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.expires))
 
     def derive_key(self, secret: bytes, cluster: str) -> bytes:
-        """Return the key that proves this grant to the cluster with this secret and name."""
+        """Return the key with which a client that has this grant authenticates, instead of the secret.
+
+        The key is stored in the client's credential. A peer derives it again from the cluster's secret
+        and name during the handshake, so a client that alters its grant is rejected.
+        """
         text = f"paramserver credential {json.dumps([cluster, *self])}"
         return hmac.digest(secret, text.encode(), "sha256")
 

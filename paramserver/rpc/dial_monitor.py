@@ -20,7 +20,7 @@ class _Dials:
 
 
 class DialMonitor:
-    """A `Network` that records the outcome of every attempt to connect.
+    """Wraps a `Network` to find the addresses to which this process keeps failing to connect.
 
     Attempts in progress count as failing, because a firewall that drops packets makes each one last
     for its whole timeout.

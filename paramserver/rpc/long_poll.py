@@ -100,7 +100,9 @@ class LongPoll:
 
 @dataclass(slots=True, eq=False)
 class DeferredResponse:
-    """What a handler returns to respond after a long poll, if its condition is false for now.
+    """A response that is built and sent only when a `LongPoll` has ended.
+
+    A handler returns it in place of a `Response` if the request has to wait for a condition.
 
     Attributes:
         poll: The wait, which has not started.

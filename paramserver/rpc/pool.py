@@ -98,7 +98,10 @@ class ConnectionPool:
         return channel
 
     def add(self, address: str, channel: Channel) -> None:
-        """Use ``channel`` for all requests to ``address`` until it closes."""
+        """Use ``channel`` for all requests to ``address`` until it closes.
+
+        A peer adds a `LoopbackChannel` for its own address, so that requests to itself need no socket.
+        """
         for bulk, replication in ((False, False), (True, False), (True, True)):
             self._register((address, bulk, replication), channel)
 

@@ -204,7 +204,7 @@ class ReceiveBudget:
             self._wake_next()
 
     def cancel_wait(self, quota: ReceiveQuota) -> None:
-        """Remove ``quota`` from the wait queue."""
+        """Record that the connection with ``quota`` no longer waits for memory, and wake the next."""
         if self._waiting and self._waiting.pop(quota, None) is not None:
             self._wake_next()
 

@@ -209,7 +209,7 @@ class StepProgress(NamedTuple):
 
 
 class SyncProgress(NamedTuple):
-    """The position of a worker that trains with DiLoCo.
+    """The part of a `Report` in which a DiLoCo worker states its progress and asks for more work.
 
     Attributes:
         sync: The number of the last synchronization that it began.
@@ -319,7 +319,7 @@ class ReplicaPlan(NamedTuple):
         main: The main worker, or None while that role is vacant.
         source: The member that saves the state and reports the progress. It is the main worker if that
             is confirmed, and otherwise the oldest member.
-        hold: The place at which the members must wait for a plan that lets them go on.
+        hold: If set, the members must wait at this kind of boundary until a later plan lets them go on.
         restarting: The member that must start its script again, in order to become the main worker.
     """
 
@@ -366,7 +366,7 @@ class ScriptRecord(NamedTuple):
 
 
 class ReplicaProgress(NamedTuple):
-    """The position of a script's worker.
+    """The part of a `Report` that tells the scheduler how far a script's worker is, and what it does.
 
     Attributes:
         generation: The generation of the plan that it has adopted.
@@ -381,17 +381,18 @@ class ReplicaProgress(NamedTuple):
         speed: Its speed, if it has computed since its previous report.
         records: If it is the source, what has happened since its previous report.
         length: The steps and the epochs at which the script's current loops will end, if it says so.
-        published: The plan for whose joiners it has published its state.
+        published: The generation of the plan whose joining workers can now fetch this worker's state.
         unpublished: True if it has failed to publish that state.
-        outcome: Set in its last report.
+        outcome: How the worker ends. It is set only in the worker's last report.
         reason: The cause of an ``outcome`` that is "lost" or a `Rejection`.
-        published_at: The place at which it has saved the state for ``published``.
+        published_at: The kind of boundary at which it has saved the state for ``published``.
         longest_in_script: The longest time that its script has taken between two collectives.
         confirmed: True once it has shown that it agrees with the older workers.
         is_deferred: True if it has failed to join within an epoch, and must join at the start of one.
-        holding: The place at which it waits because of `ReplicaPlan.hold`.
+        holding: The kind of boundary at which it waits because of `ReplicaPlan.hold`.
         skipped_setup: True if its script has skipped set-up code that only the main worker runs.
-        restart_obstacle: Why it does not obey `ReplicaPlan.restarting`.
+        restart_obstacle: Why it cannot restart as `ReplicaPlan.restarting` asks, such as an edit to the
+            script's code.
     """
 
     generation: Increment
@@ -425,7 +426,7 @@ class CheckIn:
 
     Attributes:
         rank: The worker's index in the adopted plan.
-        note: Its script's note.
+        note: The bytes that this worker shares with all others, who find them in `Total.workers`.
         plan: A newer plan, if it knows one. All workers adopt the newest at their next boundary.
     """
 
@@ -436,7 +437,7 @@ class CheckIn:
 
 @message(93)
 class PlanState:
-    """Reply to `AwaitPlan`.
+    """Reply to `AwaitPlan`: the plan of a script's run, and any request to save or stop.
 
     Attributes:
         plan: The newest plan, if the attempt has started.
@@ -446,7 +447,7 @@ class PlanState:
         status: The run's status, or "lost" if another attempt follows.
         error: Why the run has failed.
         steps: The steps that the scheduler has counted.
-        place: If this worker is a newcomer, the place at which its state was saved.
+        place: If this worker is a newcomer, the kind of boundary at which its state was saved.
         can_resume: False if a failed admission suggests that the script would not resume exactly.
     """
 

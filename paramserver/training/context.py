@@ -64,7 +64,7 @@ class PeerContext(Protocol):
 
     @property
     def maps(self) -> LocalMap:
-        """The source of cluster maps."""
+        """The object through which a component waits for a newer cluster map than that in `view`."""
 
     @property
     def shard(self) -> Shard | None:

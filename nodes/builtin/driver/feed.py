@@ -48,9 +48,10 @@ _CHANGED = "has changed since the run read it, and is not read again: put new ro
 
 
 class FileFeed:
-    """The files of a follow run; implements `paramserver.training.feed.Feed`. All calls block.
+    """Watches a follow run's folder, and prepares each new file for the driver to train on.
 
-    Call `fit` and then `begin` for a new run, and `resume` for any other.
+    For a new run, call `fit` and then `begin`. For a resumed run, call `resume`. All methods block.
+    This class implements `paramserver.training.feed.Feed`.
 
     Args:
         recipe: The run's settings.

@@ -353,7 +353,10 @@ class TrainedModel:
         return labels
 
     def name_classes(self, probabilities: Sequence[float]) -> str | list[str]:
-        """Return the class that one row of `predict` stands for, or a multi-label model's classes."""
+        """Return the name of the most probable class, given one row of the result of `predict`.
+
+        A multi-label model returns the names of all classes whose probability exceeds `THRESHOLD`.
+        """
         if self.schema.task == "classification":
             return self.class_names[probabilities.index(max(probabilities))]
         return [n for n, p in zip(self.class_names, probabilities, strict=True) if p > THRESHOLD]

@@ -322,9 +322,11 @@ def _check_pipeline(path: Path, tabular: TabularSchema, schema: Schema) -> None:
 
 
 def read_pretrained(path: Path | None) -> Pretrained | None:
-    """Describe the model in `model.weights`, or return None if paramserver did not write that file.
+    """Read the preprocessing and the classes of the model from which a warm start begins.
 
-    The warm start reports any problem with another program's file.
+    ``path`` is the recipe's `model.weights`. Pass the result to `load_dataset`, so that the new data is
+    prepared like that model's data. The result is None if ``path`` is None, or is not a model file of
+    paramserver. Problems with another program's file are reported later, when its weights are loaded.
 
     Raises:
         ModelError: The model is corrupt, or has another version of the format.

@@ -286,7 +286,10 @@ class SearchSession:
 
 @contextlib.contextmanager
 def record_error(result: SearchResult) -> Iterator[None]:
-    """Record in ``result`` the error or the signal that ends the context."""
+    """Mark a search's ``result`` as failed if the block fails, or as stopped if a signal ends it.
+
+    Only `ParamserverError` and `KernelError` are recorded as failures. Every exception is re-raised.
+    """
     try:
         yield
     except (ParamserverError, KernelError) as error:

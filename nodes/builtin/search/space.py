@@ -189,5 +189,5 @@ def format_value(value: object) -> str:
 
 
 def format_point(point: Point) -> str:
-    """Format a point as ``key=value`` pairs."""
+    """Format the values that one trial gives to the searched keys, as ``key=value`` pairs."""
     return " ".join(f"{key}={format_value(value)}" for key, value in point.items())

@@ -36,7 +36,11 @@ MAX_LOOPS_PER_EPOCH = 16
 
 
 def create_group(worker: WorkerPeer) -> ClusterGroup:
-    """Return a worker's group, which is a `RehearsalGroup` if ``paramserver check`` has started it."""
+    """Create the object through which a script communicates with the other workers of its run.
+
+    If ``paramserver check`` has started this worker, the result is a `RehearsalGroup`, which also
+    shortens the script's loops and injects faults.
+    """
     if (directory := os.environ.get(VARIABLE)) is None:
         return ClusterGroup(worker)
     group = RehearsalGroup(worker, RehearsalJournal(Path(directory)))

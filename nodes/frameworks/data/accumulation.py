@@ -41,7 +41,7 @@ class JoinedBatches:
 
 
 class AccumulatingSource:
-    """Stands in for a `BatchSource`, and draws ``batches`` of its batches for each step."""
+    """Wraps a `BatchSource` for gradient accumulation, so that each step gets ``batches`` batches."""
 
     def __init__(self, source: BatchSource, batches: int) -> None:
         self._source, self._batches = source, batches

@@ -87,7 +87,10 @@ class _Listed:
 
 
 def copy_batch(batch: Any, framework: Framework) -> Any:
-    """Return a deep copy of a batch. Of a view, only its own elements are copied."""
+    """Return a deep copy of a batch, so that a script can change it without changing its dataset.
+
+    If a tensor is a view of a larger tensor, only the elements in the view are copied.
+    """
     copies: dict[int, Any] = {}
 
     def visit(value: Any) -> None:

@@ -126,7 +126,11 @@ class Batch:
         self._body.load = lambda part: function(load(part))
 
     def microbatches(self, place: str, count: Count | None = None) -> Generator[Any]:
-        """Yield the probes of any check that is due, and then this worker's microbatches.
+        """Yield this worker's microbatches, and then add up the gradients of all workers.
+
+        A ``for`` loop over the batch calls this method. An adapter calls it directly, to name the loop
+        or to pass ``count``. If a check such as the split check is due, its probes are yielded first.
+        They are extra microbatches whose results do not count toward the step.
 
         Args:
             place: Names the loop, such as "train.py:31".

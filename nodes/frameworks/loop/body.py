@@ -38,7 +38,10 @@ class Body:
         self.load = examples.load
 
     def pieces(self) -> list[Part]:
-        """Return all microbatches of the step, as this worker would compute them."""
+        """Return the microbatches into which this worker would split the whole step.
+
+        They include the other workers' shares. Checks use them to choose the examples of their probes.
+        """
         run = self.run
         spans = run._spans(self.sizes)
         return [part for span in spans for part in run._pieces(run.step, span, self.sizes)]

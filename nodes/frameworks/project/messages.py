@@ -41,9 +41,11 @@ class FileList:
 
 @message(166)
 class ListProject(RequestMessage[FileList]):
-    """Ask the driver for the `ProjectManifest`, or for the files of earlier main workers.
+    """Ask the driver which files a worker must download into its working copy.
 
-    A new main worker sets ``term``. That fences its predecessors, and asks for their `FileChanges`.
+    Without ``term``, the reply refers to the `ProjectManifest`, which lists the project snapshot. A new
+    main worker sets ``term`` to get the `FileChanges` that earlier main workers have made. That also
+    fences those workers.
     """
 
     term: Term | None = None
@@ -51,7 +53,9 @@ class ListProject(RequestMessage[FileList]):
 
 @message(170)
 class FileReceipt:
-    """Reply to `ReturnFiles`, which must be sent again if any field is set, and to `PutBatch`.
+    """The driver's reply to `ReturnFiles` and `PutBatch`, with which a worker uploads its files.
+
+    If either field is set in a reply to `ReturnFiles`, the worker must send that request again.
 
     Attributes:
         missing: Blobs that the worker must upload first.

@@ -55,7 +55,11 @@ class Framework:
         return Layout(name, list(tensor.shape), "numpy", tensor.nbytes)
 
     def address(self, tensor: Any) -> Hashable:
-        """Return a key that is equal for two live tensors only if they are the same view of memory."""
+        """Return a key for a tensor's memory, to recognize one tensor that appears under two names.
+
+        Two tensors that exist at the same time have equal keys only if they are the same view of the
+        same memory.
+        """
         return tensor.ctypes.data or id(tensor), tensor.dtype, tensor.shape, tensor.strides
 
     def to_numpy(self, tensor: Any) -> npt.NDArray[Any]:
@@ -82,7 +86,7 @@ class Framework:
         return into
 
     def copy(self, tensor: Any) -> Any:
-        """Return a tensor with the same values, to which a write leaves the original unchanged."""
+        """Return a copy of a tensor. An immutable tensor may be returned as it is."""
         return tensor.copy("K") if isinstance(tensor, np.ndarray) else tensor
 
     def alias(self, tensor: Any, layout: Layout) -> Any:
@@ -139,7 +143,10 @@ class Framework:
         """
 
     def begin_loop(self) -> None:
-        """Note that the script's set-up has ended, and an outermost loop begins."""
+        """Tell the framework that the script's set-up has ended, and an outermost loop begins.
+
+        The subclass for PyTorch uses this call to tell the set-up's hooks from those added later.
+        """
 
     def frozen(self, value: Any) -> Mapping[str, Any]:
         """Return the parameters of a model that are not trained, by name."""

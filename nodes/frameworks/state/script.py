@@ -269,7 +269,11 @@ class ScriptState:
             Generators(self.framework).set(decode(tree["generators"], self.framework))
 
     def load_variables(self, snapshot: Snapshot, names: Collection[str]) -> None:
-        """Load the variables ``names`` early, while catching up. Those that cannot be are skipped."""
+        """Load only the variables ``names`` from a snapshot, and skip any that cannot be loaded.
+
+        A worker that is catching up calls this for the variables that `pack_small` has left out,
+        because its script may read them before it reaches the snapshot's boundary.
+        """
         unpacker = self._unpacker(snapshot, self.tensor_addresses())
         for name, node, in_place in snapshot.tree["variables"]:
             if name in names:
@@ -322,7 +326,7 @@ class ScriptState:
         return found
 
     def checksums(self) -> dict[str, int]:
-        """Return a hash of each tensor and scalar in `named_objects`.
+        """Hash each tensor and scalar in `named_objects`, so that workers can compare their states.
 
         The keys are names such as "ResNet.layer1.weight". A tensor appears once, under its first name.
         """
@@ -356,14 +360,20 @@ class ScriptState:
         return bytes(msgpack.packb([entries, tensors]))
 
     def pack_leaves(self, names: Collection[str]) -> bytes:
-        """Serialize the tensors and scalars that have these names in `checksums`."""
+        """Serialize single tensors and scalars, to send them to workers whose values differ.
+
+        ``names`` are keys of `checksums`. The receivers pass the result to `load_values`.
+        """
         owners = {name.partition(".")[0] for name in names}
         return self.pack_values(
             {k: v for k, v in self.named_objects().items() if k in owners}, names
         )
 
     def pack_small(self, max_bytes: int, *, with_objects: bool) -> tuple[bytes, list[str]]:
-        """Pack as many variables, and objects other than optimizers, as fit in ``max_bytes``.
+        """Serialize the small values of the state, for a worker that later catches up to this point.
+
+        Variables are taken, the smallest first, as long as their tensors fit in ``max_bytes`` together.
+        With ``with_objects``, so are the registered objects other than optimizers.
 
         Returns:
             The result of `pack_values`, and the names that were left out.
@@ -409,7 +419,10 @@ class ScriptState:
                     raise
 
     def registered(self) -> list[Any]:
-        """Return the objects of all calls of ``prepare()`` that are still alive, except plain ones."""
+        """Return the objects, such as models, that were passed to any ``prepare()`` and still exist.
+
+        Plain objects, of which only the `Attributes` are saved, are left out.
+        """
         return [value for _, value in self._living().values()]
 
     def tensor_addresses(self) -> Collection[Hashable]:

@@ -132,7 +132,10 @@ class Attributes:
         return names
 
     def include(self, name: str) -> None:
-        """Count an attribute as state, because another worker has changed it."""
+        """Treat the attribute ``name`` as changed, so that it is saved with the state from now on.
+
+        Call this if its value was loaded from another worker or from a checkpoint.
+        """
         self._changed.add(name)
 
     def reset_scalars(self, keep: Collection[str]) -> None:

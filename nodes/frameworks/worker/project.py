@@ -58,7 +58,10 @@ class WorkerProject:
         self._loop: asyncio.AbstractEventLoop
 
     def connect(self, client: ProjectClient) -> None:
-        """Use ``client`` from now on, on the running event loop."""
+        """Set the client through which files are downloaded from the driver and uploaded to it.
+
+        Call this on the peer's event loop, once the worker has found its driver.
+        """
         self._client, self._loop = client, asyncio.get_running_loop()
 
     def enter(
@@ -121,10 +124,10 @@ class WorkerProject:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def explain(self, end: ScriptEnd) -> ScriptEnd:
-        """Return a script's failure, with advice if it may be about a file that was not sent.
+        """Add advice to a script's error if its cause may be a file that the project snapshot lacks.
 
-        The traceback gets the driver's paths. The user can open those, and the driver compares them to
-        recognize the same failure on different hosts.
+        In the traceback, the working copy's paths are replaced by the driver's. The user can open
+        those, and the driver compares them to recognize the same failure on different hosts.
         """
         if self.copy is None:
             return end
@@ -155,15 +158,21 @@ class WorkerProject:
                 self._sweeping = [asyncio.create_task(outputs.sweep_periodically())]
 
     def capture(self) -> None:
-        """In the main worker, keep what the script has written for `upload`. This method blocks."""
+        """Copy the files that the script has changed, so that `upload` sends them as they are now.
+
+        Call this when the script saves its state or ends. Files that are open for writing are skipped.
+        The method blocks, and does nothing unless this is the main worker.
+        """
         if (outputs := self._outputs) is not None:
             outputs.capture()
 
     async def upload(self, stage: Stage = "running") -> None:
-        """Wait until the driver has the captured files.
+        """Send the files that `capture` has copied to the driver, and wait until it has them.
+
+        Any ``stage`` but "running" means that the script has ended, so `close` is called first.
 
         Raises:
-            ParamserverError: It has not got them. `TryAgain` means that there is a new main worker.
+            ParamserverError: The upload failed. `TryAgain` means that there is a new main worker.
         """
         if stage != "running":
             await self.close()
@@ -174,11 +183,15 @@ class WorkerProject:
                 raise TryAgain(str(error)) from None
 
     def hand_over(self) -> None:
-        """Leave the remaining files to the parent process, because the script has ended."""
+        """Write the record from which the parent process learns which files it still has to upload.
+
+        Call this after the script has ended. The parent uploads them once this process has exited; see
+        `fork_worker`.
+        """
         if self.copy is not None and (outputs := self._outputs) is not None:
             with contextlib.suppress(OSError):  # the driver reports that the last files are missing
                 baseline_file(self.copy, os.getpid()).write_bytes(outputs.baseline().encode())
 
     async def close(self) -> None:
-        """Stop looking for new files."""
+        """Stop the background task that looks for files that the script has written."""
         await cancel_and_wait(*self._sweeping)

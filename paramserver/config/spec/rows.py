@@ -338,7 +338,10 @@ def _concatenate(blocks: Sequence[RowBlock]) -> tuple[Keys, Floats]:
 
 
 def add_blocks(left: RowBlock, right: RowBlock) -> RowBlock:
-    """Return the union of two blocks, with the sum for a key that is in both. It is commutative."""
+    """Add two blocks of rows, such as two sparse gradients. The order of the two does not matter.
+
+    The result has the keys of both blocks. A key that is in both gets the sum of its two rows.
+    """
     if not len(left.keys) or not len(right.keys):
         return left if len(left.keys) else right
     keys, values = _concatenate((left, right))

@@ -56,7 +56,7 @@ LOGGED_ELSEWHERE = ("coordinator_disconnected", "invalid_document")
 
 @dataclass(eq=False, repr=False)
 class HealthMonitor:
-    """Knows the cluster's problems, and logs when each begins and ends.
+    """Collects the cluster's problems for status reports, and logs when each begins and ends.
 
     Args:
         me: This peer.

@@ -9,8 +9,9 @@ LOCAL_STEPS = (10, 20, 30, 50, 75, 100, 150, 200, 300, 500)
 
 
 def allowed_local_steps(minibatches: int, workers: int) -> list[int]:
-    """Return the `LOCAL_STEPS` that give a run at least `ENOUGH_ROUNDS` rounds.
+    """Return the values of ``train.local_steps`` that may be recommended for a DiLoCo run.
 
-    The run has ``minibatches`` minibatches in total, which ``workers`` workers share.
+    These are the `LOCAL_STEPS` that give the run at least `ENOUGH_ROUNDS` rounds, if ``workers``
+    workers share its ``minibatches`` minibatches.
     """
     return [steps for steps in LOCAL_STEPS if steps * workers * ENOUGH_ROUNDS <= minibatches]

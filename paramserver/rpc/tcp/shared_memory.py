@@ -175,7 +175,10 @@ class ShmWriter:
 
 
 def is_referenced(array: Floats) -> bool:
-    """Return True if another process may still read any part of ``array``."""
+    """Return True if another process may still read any part of ``array`` through shared memory.
+
+    Check this before overwriting an array that was sent as the body of a message.
+    """
     if not _SHARING_WRITERS:
         return False
     for start in ARENA.offsets([array.data]):

@@ -117,9 +117,11 @@ class Pong:
 
 @message(8)
 class OfferMemory:
-    """Offers a shared memory segment for large bodies, by its file descriptor in the sender.
+    """Invites a process on the same machine to read large bodies from the sender's shared memory.
 
-    If ``arena`` is True, it offers the sender's arena, in addition to the segment.
+    ``descriptor`` is the memory's file descriptor in the sender. The memory is normally the segment
+    into which the sender copies bodies. If ``arena`` is True, it holds arrays that are read without a
+    copy instead; see `paramserver.rpc.tcp.arena`.
     """
 
     descriptor: int

@@ -109,6 +109,6 @@ Batch = Annotated[list[Blob], Field(max_length=MAX_BATCH_BLOBS)]
 
 @message(215)
 class FetchBatch(RequestMessage[ChunkReply]):
-    """Read whole blobs from a driver. The reply's body has one after the other."""
+    """Download several small blobs from a driver at once. The reply's body is their concatenation."""
 
     blobs: Batch

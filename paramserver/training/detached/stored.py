@@ -289,7 +289,7 @@ class StoredRun:
         return None
 
     def write_state(self, state: RunState) -> None:
-        """Write the state of a tenure.
+        """Store the run's status and progress, on behalf of the driver that owns ``state.tenure``.
 
         Raises:
             LockLost: A later tenure has begun, so the write may have no effect.
@@ -353,7 +353,7 @@ class StoredRun:
         return state
 
     def has_inputs(self, submission: Part) -> bool:
-        """Return True if a submission is stored, with all its files."""
+        """Return True if the storage has this `Submission`, and every input file that it lists."""
         sizes = self._storage.list(self._key("inputs"))
         if self._part_key(submission) not in sizes:
             return False
@@ -429,7 +429,7 @@ class StoredRun:
         return self._key("outputs", f"{part.tenure}-{part.digest}")
 
     def write_part(self, part: Part, content: bytes) -> None:
-        """Store the content of a part."""
+        """Store one piece of a run's file, so that `read_part` can return it."""
         self._storage.write(self._part_key(part), content)
 
     def read_part(self, part: Part) -> bytes:

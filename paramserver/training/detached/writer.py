@@ -59,7 +59,10 @@ RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
 
 
 def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
-    """Move the checkpoint that was submitted or downloaded into ``directory`` to a log. Blocks.
+    """Move a detached run's downloaded checkpoint into ``run_log``, so that the run can resume from it.
+
+    Call this after copying the run's files from the cluster's storage into ``directory``. The call
+    blocks. It removes the checkpoint's downloaded files, even if it fails.
 
     Returns:
         Its manifest in that log, or None if the directory has no such checkpoint.
@@ -185,7 +188,9 @@ def _skipping_damage() -> Iterator[None]:
 
 @dataclass(eq=False, repr=False)
 class StoredDriver:
-    """Keeps the storage up to date while a run trains, and ends the run's tenure.
+    """Runs the training of a detached run, and copies its files and status to the cluster's storage.
+
+    Clients read the run's progress and outcome from there, and a later driver continues from there.
 
     Args:
         peer: The driver's running peer.

@@ -68,13 +68,16 @@ class _Answer(FrozenModel):
 def roll_back(
     run: Path, to: int, exclude: Sequence[str], *, rewind: Rewind, export: Export, timeout: float
 ) -> int:
-    """Commit a new version with the state of an older one. The run then learns the later files again.
+    """Return a follow run to an earlier version, for example to undo what it learned from a bad file.
+
+    That version's state is committed under a new number, and the run then learns the later files again.
 
     Args:
         run: The directory or URL of a follow run, which may be running or stopped.
         to: The version to return to.
         exclude: The names of later files that must not be learned again.
-        rewind: Called only if the run is stopped.
+        rewind: Prepares the file log for learning the later files again; see `Feed.rewind`. It is
+            called only if the run is stopped, because a running driver does that itself.
         export: Called only if the run is stopped, to replace its model file.
         timeout: Seconds to wait for the driver of a running run.
 

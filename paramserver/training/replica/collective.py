@@ -69,7 +69,11 @@ def _zeros() -> Floats:
 
 
 class Collective:
-    """One worker's side of a collective. Call all methods on the peer's event loop.
+    """One worker's side of a collective, such as the addition of all workers' gradients in a step.
+
+    `ScriptReplica.begin` creates it. The work is divided into parts, such as microbatches. Call `next`
+    to get some parts, compute them, pass their sums to `send`, and call `finish`. Repeat that until
+    `next` returns the `Total`. Call all methods on the peer's event loop.
 
     A worker that is alone uses no reducer: its result consists of the arrays that it has sent.
 
@@ -80,7 +84,8 @@ class Collective:
         buffer: Receives the totals. It may be that of ``previous``; see `paramserver.shard.reducer`.
         shares: The proportion in which the workers divide the parts.
         previous: The last collective, whose totals others may lack until a chunk of this one closes.
-        residual: If given, the chunks are compressed with the run's codec; float32 [sum of the sizes].
+        residual: The error of earlier compression, which is added to what this worker sends; float32
+            [sum of the sizes]. If it is None, the chunks are not compressed.
 
     Attributes:
         offered: Once there is a result, the newest plan that any worker knew when it checked in.

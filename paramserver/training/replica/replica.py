@@ -128,10 +128,11 @@ class ScriptReplica:
 
     @property
     def merged(self) -> Sequence[int]:
-        """Each worker's number of microbatches, if the workers merge theirs into one part each.
+        """The number of microbatches in each worker's share, if each share is sent as a single sum.
 
-        It is empty if they do not, and leaves out workers without microbatches; see `merged_shares`. A
-        collective with ``len(merged)`` parts gives one part to each of these workers, in order.
+        `merged_shares` says when a run merges shares in this way. If it does not, the sequence is
+        empty. Workers without microbatches are left out. A collective with ``len(merged)`` parts gives
+        one part to each of the listed workers, in order.
         """
         return merged_shares(self._plan.shares, self.spec.table.microbatches)
 
@@ -140,7 +141,10 @@ class ScriptReplica:
         return [min(share, 1) for share in shares] if parts == len(self.merged) else shares
 
     def share(self, parts: int) -> Sequence[int]:
-        """Return the parts that this worker would compute in a collective, for prefetching."""
+        """Return the indices of the parts that this worker would get in a collective of ``parts``.
+
+        Call this before the collective begins, to prefetch the data of those microbatches.
+        """
         rank, live = self._plan.members.index(self._session.me), self._session.live(self._plan)
         return parts_of(rank, self._shares(parts), live, parts)
 
@@ -345,7 +349,10 @@ class ScriptReplica:
         await self._ask_to_save(_Purpose(outcome="done" if is_complete else "lost"))
 
     async def roll_back(self, reason: str) -> None:
-        """End the attempt, so that the run returns to its last checkpoint. This always raises."""
+        """End the attempt, so that the run returns to its last checkpoint. This always raises.
+
+        All workers call this if the main worker was lost with state that none of them has.
+        """
         await self._flush_as_source()
         await self._meet("the return to the last checkpoint")
         error = TryAgain(reason)

@@ -29,7 +29,7 @@ class ScriptRole:
     Attributes:
         device: The display name of the script's device. Set it before `join`.
         kind: Identifies the devices that compute bit-identical results. Set it before `join` too.
-        standing: What this process knows about its admission.
+        standing: Where this process has joined the run, and whether it was accepted.
     """
 
     name = "worker"

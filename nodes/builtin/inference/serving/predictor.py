@@ -94,9 +94,11 @@ class Predictor:
     def predict(self, requests: Sequence[Rows], counts: ValueCounts | None = None) -> list[Outcome]:
         """Return the predictions or the error of each request. This call blocks while it computes.
 
-        Requests whose values need no parsing go straight to the pipeline, and share one forward pass.
-        Every other request is read separately like any data, which takes milliseconds per call and
-        produces all error messages. The unusual values of answered requests are added to ``counts``.
+        Requests whose values need no parsing are preprocessed together, and share one forward pass. The
+        other requests are read one at a time, which takes milliseconds each. If the shared pass fails,
+        its requests are also read one at a time, so that only the invalid ones get an error.
+
+        Unusual values in successful requests, such as unknown categories, are added to ``counts``.
         """
         counts = counts or ValueCounts()
         outcomes: dict[int, Outcome] = {}

@@ -74,10 +74,11 @@ async def find_devices() -> list[DeviceInfo]:
 async def check_devices(
     findings: Findings, device: str | None, records: list[DeviceRecord] | None = None
 ) -> None:
-    """Check ``device``, or all devices if it is None.
+    """Test ``device``, or all devices if it is None, and report the results to ``findings``.
 
-    If ``records`` is given, every operation is checked, and each device's results are added to it. A
-    device that fails to run is then always a problem, and otherwise only if no device works.
+    A device that fails to run normally counts as a problem only if no tested device works. Pass
+    ``records`` for a full report: every operation is then checked, each device's results are appended
+    to that list, and every failing device is a problem.
     """
     if device is not None:
         for reason in await _check_device(findings, device, f"--device {device}", records):
