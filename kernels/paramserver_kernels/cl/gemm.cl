@@ -192,14 +192,21 @@ static inline void apply_epilogue(
   }
 }
 
-__kernel __attribute__((reqd_work_group_size(1, 1, 1)))
-void gemm(ARGUMENTS)
+/* Compute the part of the output that belongs to the work-item with the global ID `item`.
+ *
+ * PoCL copies a kernel's body into three entry points, and optimizes each copy. A function that is
+ * not inlined is optimized once, which halves the time to compile. It must not call get_global_id,
+ * or PoCL inlines it anyway. */
+#ifdef POCL_DEVICE_ADDRESS_BITS
+__attribute__((noinline))
+#endif
+static void multiply_part(ARGUMENTS, int2 item)
 {
   UNPACK_ARGUMENTS
   const int group = scalars.sb, rows = scalars.sc, block = scalars.sd;
-  const int first_column = get_global_id(0) * group;
+  const int first_column = item.x * group;
   const int end_column = min(first_column + group, n);
-  const int first_row = get_global_id(1) * rows;
+  const int first_row = item.y * rows;
   const int end_row = min(first_row + rows, m);
   float packed[BLOCK_K * BLOCK_N] __attribute__((aligned(64)));
 #if A_PACKED
@@ -261,4 +268,10 @@ void gemm(ARGUMENTS)
                        first_column, end_column - first_column);
     }
   }
+}
+
+__kernel __attribute__((reqd_work_group_size(1, 1, 1)))
+void gemm(ARGUMENTS)
+{
+  multiply_part(a, b, out, bias, y, scalars, (int2)(get_global_id(0), get_global_id(1)));
 }
