@@ -266,9 +266,25 @@ def prefer_huge_pages(memory: mmap.mmap) -> None:
 
 # Shared memory. Call these functions only if `HAS_MEMFD` is true.
 
-HAS_MEMFD = hasattr(os, "memfd_create") and hasattr(fcntl, "F_SEAL_SHRINK")
-"""False on systems other than Linux, and in Python builds for old Linux versions."""
-SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL if HAS_MEMFD else 0
+# conda-forge builds Python for old versions of Linux, so it lacks os.memfd_create and these constants
+# even where the system has them. Their values are the same on every architecture.
+MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
+F_ADD_SEALS, F_GET_SEALS = 1033, 1034
+F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
+SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
+HAS_MEMFD = IS_LINUX and hasattr(_LIBC, "memfd_create")
+"""False on systems other than Linux, and with a glibc older than 2.27."""
+
+
+def _empty_memfd(name: str) -> int:
+    """Return the descriptor of a new, unsealed file in memory, or raise OSError."""
+    descriptor: int = _LIBC.memfd_create(os.fsencode(name), MFD_CLOEXEC | MFD_ALLOW_SEALING)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor
 
 
 def create_memfd(name: str, size: int) -> tuple[int, mmap.mmap]:
@@ -276,10 +292,10 @@ def create_memfd(name: str, size: int) -> tuple[int, mmap.mmap]:
 
     The file is sealed, so that nobody can shrink it while another process is reading.
     """
-    descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor = _empty_memfd(name)
     try:
         os.ftruncate(descriptor, size)
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, SEALS)
+        fcntl.fcntl(descriptor, F_ADD_SEALS, SEALS)
         return descriptor, mmap.mmap(descriptor, size)
     except BaseException:
         os.close(descriptor)
@@ -296,7 +312,7 @@ def open_memfd(process: int, descriptor: int) -> Iterator[int]:
     """
     opened = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR | os.O_CLOEXEC)
     try:
-        if fcntl.fcntl(opened, fcntl.F_GET_SEALS) & SEALS != SEALS:
+        if fcntl.fcntl(opened, F_GET_SEALS) & SEALS != SEALS:
             raise ValueError(f"file {descriptor} of process {process} is not sealed")
         yield opened
     finally:
@@ -344,8 +360,8 @@ def publish(name: str, content: bytes) -> Iterator[str]:
     The content never reaches a disk, and disappears with this process. On Linux, it is in a memfd,
     which only the same user and root may open. Elsewhere a thread serves it on a private Unix socket.
     """
-    if hasattr(os, "memfd_create"):
-        with open(os.memfd_create(name), "wb", buffering=0) as file:
+    if HAS_MEMFD:
+        with open(_empty_memfd(name), "wb", buffering=0) as file:
             file.write(content)
             yield f"/proc/{os.getpid()}/fd/{file.fileno()}"
         return

@@ -22,6 +22,7 @@ from paramserver.rpc.tcp.shared_memory import (
     ShmReader,
     ShmWriter,
 )
+from paramserver_kernels.operating_system import F_ADD_SEALS, F_SEAL_SHRINK, _empty_memfd
 from tests.harness.wire import Query, Reply, both_loops, connected, echo, serving
 
 LARGE = 100_000
@@ -96,11 +97,11 @@ def test_invalid_reference_is_rejected() -> None:
 
 
 def test_unsealed_segment_is_not_mapped() -> None:
-    descriptor = os.memfd_create("loose", os.MFD_ALLOW_SEALING)
+    descriptor = _empty_memfd("loose")
     try:
         os.ftruncate(descriptor, 1 << 20)
         assert ShmReader.open(os.getpid(), descriptor) is None
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        fcntl.fcntl(descriptor, F_ADD_SEALS, F_SEAL_SHRINK)
         assert ShmReader.open(os.getpid(), descriptor) is None
     finally:
         os.close(descriptor)
