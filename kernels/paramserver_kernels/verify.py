@@ -72,6 +72,8 @@ def relative_error(
     got, expected = got[finite].astype(np.float64), expected[finite].astype(np.float64)
     if not np.isfinite(got).all():
         return math.inf
+    if not expected.size:  # before version 2.3, NumPy has no maximum norm of an empty array
+        return 0.0
     error, norm = (float(np.linalg.norm(one, order)) for one in (got - expected, expected))
     return error / max(norm, floor, 1e-30)
 

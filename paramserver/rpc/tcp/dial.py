@@ -125,7 +125,9 @@ async def _connect(
                 tcp_sock = await routes.connect(address, timeout)
                 _, connection = await loop.create_connection(create_protocol, sock=tcp_sock)
             connection.address = address
-            await asyncio.shield(connection.opened)
+            # Since Python 3.14, asyncio.shield would log the error of an abandoned handshake.
+            await asyncio.wait([connection.opened])
+            connection.opened.result()
     except TimeoutError:
         check = "that the peer is running and that no firewall blocks it"
         if connection is not None:  # the small packets that open a connection have arrived

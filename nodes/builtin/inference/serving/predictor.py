@@ -12,6 +12,7 @@ import pyarrow as pa
 from nodes.builtin.data.arrays.source import scale_rows
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
+from nodes.builtin.data.readers.tabular.nested import MAX_JSON_DEPTH
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.builtin.data.tabular.model_inputs import load_pipeline, reading_as_trained
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
@@ -19,6 +20,7 @@ from nodes.builtin.inference.trained import Predictions, TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
 from nodes.errors import DataError, ModelError
 from paramserver.base import Floats, suppress_echo
+from paramserver.config import is_deeper
 from paramserver.errors import UserError
 
 MAX_ROWS = 10_000
@@ -148,6 +150,8 @@ class Predictor:
     def _predict_alone(self, rows: Rows, counts: ValueCounts) -> Outcome:
         if not rows:
             return []
+        if is_deeper(rows, MAX_JSON_DEPTH):
+            return DataError("a value is nested too deeply")
         try:
             data, found = self._select_columns(rows), ValueCounts()
             with suppress_echo():

@@ -11,6 +11,8 @@ import pyarrow.compute as pc
 
 from nodes.errors import DataError
 
+MAX_JSON_DEPTH = 64
+"""JSON with more levels is refused. Python 3.14 parses thousands, which Arrow cannot handle."""
 MAX_DEPTH = 8
 MAX_FIELDS = 1000
 """The most keys of an object that is split into columns.

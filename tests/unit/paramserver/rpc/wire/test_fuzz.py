@@ -10,6 +10,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from paramserver.config.access import Grant
 from paramserver.errors import (
     AuthenticationFailed,
     BadFrame,
@@ -299,8 +300,9 @@ def test_any_value_is_a_message_or_an_error(kind: int, value: Any) -> None:
 
 names = st.text(max_size=5)
 nonces = st.binary(min_size=NONCE_SIZE, max_size=NONCE_SIZE) | st.binary(max_size=NONCE_SIZE + 1)
+grants = st.builds(Grant, names, st.just("reader"), st.integers(0, 1 << 35))
 said = st.one_of(
-    st.builds(Hello, names, names, st.integers(), names, nonces),
+    st.builds(Hello, names, names, st.integers(), names, nonces, grant=st.none() | grants),
     st.builds(Challenge, names, names, st.integers(), names, nonces, st.binary(max_size=32)),
     st.builds(Proof, st.binary(max_size=32)),
     st.builds(Welcome),

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 29, "c3c2357f2a2f5c4758c04f2504e11cc1afa8e3681ce5b92f3460f9910a49483f"
+STATES = 30, "c3c2357f2a2f5c4758c04f2504e11cc1afa8e3681ce5b92f3460f9910a49483f"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 

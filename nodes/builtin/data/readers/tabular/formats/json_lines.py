@@ -13,9 +13,10 @@ import pyarrow as pa
 
 from nodes.builtin.data.readers.tabular import database
 from nodes.builtin.data.readers.tabular.formats.lines import LineNumbers, find_line, read_lines
-from nodes.builtin.data.readers.tabular.nested import find_leaves
+from nodes.builtin.data.readers.tabular.nested import MAX_JSON_DEPTH, find_leaves
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject
 from nodes.errors import DataError
+from paramserver.config import is_deeper
 
 _NUMBERS = ("UBIGINT", "BIGINT", "HUGEINT", "DOUBLE")
 _MALFORMED = 'not a JSON object: write one per line, such as {"width": 1.5, "color": "red"}'
@@ -45,8 +46,11 @@ class JsonLinesFile:
         for _, result in self._query(query, lambda _: None):
             try:
                 structure = _merge(structure, json.loads(result[0][0].as_py()))
+                is_too_deep = is_deeper(structure, MAX_JSON_DEPTH)
             except RecursionError:
-                raise DataError(f"{path}: a value is nested too deeply") from None
+                is_too_deep = True
+            if is_too_deep:
+                raise DataError(f"{path}: a value is nested too deeply")
         self._leaves = find_leaves(
             self.name, structure.items(), flatten=options.flatten, fields=_fields
         )

@@ -124,6 +124,7 @@ async def test_bad_requests_get_one_line(
             (b'"/etc/passwd"', 400, "expected one row"),
             (b"\xff{", 400, "not valid JSON"),
             (b"[" * 50_000, 400, "not valid JSON"),
+            (b"[" * 500 + b"]" * 500, 422, "nested too deeply"),
             ([0] * 10_001, 413, "at most 10,000"),
             (b" " * 100_001, 413, "the body exceeds"),
             (chunks(), 413, "the body exceeds"),

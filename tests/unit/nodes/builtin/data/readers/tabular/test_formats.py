@@ -46,7 +46,8 @@ def test_json_lines_have_the_keys_of_all_objects(tmp_path: Path) -> None:
         ('{"a": "\\u00e9"}\n{"a": "\\ud800"}', "line 2: not a JSON object"),
         ('{"a": [{"c": 1}], "b": 1}', "column 'a' contains list<"),
         ('{"a": {"c": 1}, "a.c": 1}', "'a.c' names both a column and a field"),
-        ('{"a":' + "[" * 200 + "]" * 200 + "}", "lines 1 to 1: "),
+        ('{"a":' + "[" * 63 + "]" * 63 + "}", "lines 1 to 1: "),
+        ('{"a":' + "[" * 200 + "]" * 200 + "}", "a value is nested too deeply"),
         ('{"a":' + "[" * 5000 + "]" * 5000 + "}", "a value is nested too deeply"),
         (
             '{"a": 1, "y": 0}\n{"a": 1e39, "y": 1}\n{"a": 2, "y": 0}',
