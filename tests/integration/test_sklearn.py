@@ -4,6 +4,7 @@ import pickle
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +14,28 @@ import pytest
 from scipy.sparse import csr_array
 from sklearn.base import clone
 from sklearn.calibration import CalibratedClassifierCV
-from sklearn.utils.estimator_checks import parametrize_with_checks
+from sklearn.utils.estimator_checks import estimator_checks_generator
 
 from paramserver.sklearn import Classifier, Regressor
 from tests.harness.tables import build_model, csv_text
 
 
-@parametrize_with_checks([Classifier(epochs=10), Regressor(epochs=10)])
+def checks_of_scikit_learn() -> Iterator[Any]:
+    """Yield each estimator with each of its checks, as parameters of a test.
+
+    The two estimators validate and fit in their common base class. A check is therefore `long` if it
+    only repeats an earlier one for the regressor, or with other options.
+    """
+    seen = set()
+    for kind in (Classifier, Regressor):
+        for estimator, check in estimator_checks_generator(kind(epochs=10)):
+            name = check.func.__name__
+            marks = [pytest.mark.long] if name in seen else []
+            seen.add(name)
+            yield pytest.param(estimator, check, id=f"{kind.__name__}-{name}", marks=marks)
+
+
+@pytest.mark.parametrize(("estimator", "check"), list(checks_of_scikit_learn()))
 def test_checks_of_scikit_learn(
     estimator: Any, check: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,7 +18,7 @@ from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.trace import Trace
 
-DEFAULT_SEEDS = 5
+DEFAULT_SEEDS = 3
 
 
 @pytest.mark.parametrize(

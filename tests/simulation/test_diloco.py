@@ -107,6 +107,7 @@ def test_workers_that_hear_of_several_synchronizations_at_once_stay_in_the_same_
     assert seconds["network"] < 2 * seconds["compute"]
 
 
+@pytest.mark.system  # its machines are slow
 def test_round_without_a_quorum_closes_at_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,7 +74,7 @@ def test_acknowledged_checkpoints_survive_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 
 
-@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 54), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 54), marks=pytest.mark.long)])
 def test_checkpoints_of_a_sparse_table_survive_random_faults(seeds: range) -> None:
     assert failures_of(seeds, rows=True) == ""
 

@@ -21,6 +21,8 @@ from tests.harness.simulation.loop import WouldBlock
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
 
+pytestmark = pytest.mark.system  # these simulations are about speed
+
 BATCH_SIZE = 32
 FAST = 0.04
 """Seconds per example on a fast worker."""

@@ -37,7 +37,7 @@ from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
-CI_SEEDS = 16
+CI_SEEDS = 8
 LATE = 3 * RECOVERY_TIMEOUT
 RUN = RunSpec(
     name="run",

@@ -24,6 +24,8 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
+pytestmark = pytest.mark.system  # these simulations are about speed
+
 MBIT = 1e6 / 8
 ETHERNET, WIFI, REMOTE = (0.0, 50 * MBIT), (0.003, 40 * MBIT), (0.025, 1000 * MBIT)
 """One-way delay in seconds, and bytes per second."""
@@ -217,7 +219,7 @@ def endless(consistency: Consistency) -> RunSpec:
     ("roles", "slow", "consistency", "replicas"),
     [
         ([SHARD, SHARD, SHARD, WORKER], 0, "bsp", 2),
-        pytest.param([BOTH] * 3, 2, "asp", 2, marks=pytest.mark.system),
+        pytest.param([BOTH] * 3, 2, "asp", 2, marks=pytest.mark.long),
         pytest.param([BOTH] * 3, 1, "bsp", 1, marks=pytest.mark.long),
         pytest.param([BOTH] * 4, 1, "bsp", 3, marks=pytest.mark.long),
         pytest.param([SHARD, SHARD, SHARD, WORKER], 2, "ssp", 1, marks=pytest.mark.long),
@@ -247,7 +249,7 @@ def test_the_shard_whose_link_holds_a_run_back_is_named_until_it_has_a_placement
     ("slow", "consistency"),
     [
         ([0, 1, 2, 3, 4], "bsp"),
-        pytest.param([3], "bsp", marks=pytest.mark.system),
+        ([3], "bsp"),
         pytest.param([3], "asp", marks=pytest.mark.long),
         pytest.param([0, 1, 2, 3, 4], "asp", marks=pytest.mark.long),
         pytest.param([], "bsp", marks=pytest.mark.long),

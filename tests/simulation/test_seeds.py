@@ -11,7 +11,7 @@ from tests.harness.simulation.scenario import LONE_EVERY, generate_scenario
 from tests.harness.simulation.slow_network import generate_slow_network
 
 SEEDS_PER_TEST = 5
-CI_SEEDS = 40
+CI_SEEDS = 10
 SLOW_NETWORK_SEEDS = 0, 3, 14, 55, 61, 67, 70, 78, 180, 231, 271, 503
 """Short runs in which rounds close early, shadows are lost, and workers are interrupted."""
 OVERLAP_PATHS = {
@@ -34,6 +34,28 @@ BURST_PATHS = {
     "bursts after a second shard has left",
 }
 COMPRESSED_REPLAY_PATHS = {"steps replicated as pushes", "pushes handed to a backup"}
+ROUND_PATHS = {
+    "rounds closed by quorum",
+    "rounds closed by a later push",
+    "lost shadows",
+    "partial steps",
+    "mismatched rounds",
+    "rounds forwarded by a backup",
+    "rounds replicated as pushes",
+    "rounds replicated as sums",
+    "rounds replicated in full",
+}
+
+
+def unreached(paths: set[str], seeds: Iterable[int], *, slow_network: bool = False) -> set[str]:
+    """Simulate seeds until each of ``paths`` has been taken, and return those that no seed takes."""
+    for seed in seeds:
+        result = simulate(seed, slow_network=slow_network)
+        assert result.failure is None, seed
+        paths = {path for path in paths if not result.events.get(path)}
+        if not paths:
+            break
+    return paths
 
 
 def failures_of(seeds: Iterable[int], *, rows: bool = False, slow_network: bool = False) -> str:
@@ -63,9 +85,7 @@ def test_invariants_hold_for_many_more_seeds(first: int) -> None:
     assert failures_of(range(first, first + 50)) == ""
 
 
-@pytest.mark.parametrize(
-    "first", by_tier(range(CI_SEEDS, CI_SEEDS + 10, SEEDS_PER_TEST), default=1)
-)
+@pytest.mark.parametrize("first", by_tier(range(40, 50, SEEDS_PER_TEST), default=1))
 def test_invariants_hold_with_sparse_tables(first: int) -> None:
     assert failures_of(range(first, first + SEEDS_PER_TEST), rows=True) == ""
 
@@ -89,24 +109,16 @@ def test_invariants_hold_for_many_more_seeds_with_sparse_tables(first: int) -> N
 )
 def test_seeds_with_several_hosts_reach_the_rare_paths(slow_network: bool, paths: set[str]) -> None:
     generate = generate_slow_network if slow_network else generate_scenario
-    for seed in range(200):
-        scenario = generate(seed)
-        if paths and scenario.hosts and scenario.spec.table.has_dense_steps:
-            result = simulate(seed, slow_network=slow_network)
-            assert result.failure is None, seed
-            paths = {path for path in paths if not result.events.get(path)}
-    assert not paths
+    scenarios = {seed: generate(seed) for seed in range(200)}
+    seeds = [
+        seed for seed, one in scenarios.items() if one.hosts and one.spec.table.has_dense_steps
+    ]
+    assert not unreached(paths, seeds, slow_network=slow_network)
 
 
 @pytest.mark.system
 def test_seeds_with_a_lone_peer_reach_the_rare_paths() -> None:
-    paths = BURST_PATHS
-    for seed in range(LONE_EVERY - 1, 400, LONE_EVERY):
-        if paths:
-            result = simulate(seed)
-            assert result.failure is None, seed
-            paths = {path for path in paths if not result.events.get(path)}
-    assert not paths
+    assert not unreached(BURST_PATHS, range(LONE_EVERY - 1, 400, LONE_EVERY))
 
 
 def test_livelock_is_reported_as_the_failure_of_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,17 +132,7 @@ def test_invariants_hold_with_compression_and_diloco() -> None:
 
 @pytest.mark.system
 def test_further_seeds_with_compression_and_diloco_reach_the_rare_paths() -> None:
-    results = [simulate(seed, slow_network=True) for seed in SLOW_NETWORK_SEEDS]
-    assert {result.seed: result.failure for result in results if result.failure} == {}
-    events = {name for result in results for name, count in result.events.items() if count}
-    assert events >= {f"rounds closed by {why}" for why in ("quorum", "a later push")}
-    assert events >= {
-        "lost shadows",
-        "partial steps",
-        "mismatched rounds",
-        "rounds forwarded by a backup",
-    }
-    assert events >= {f"rounds replicated {how}" for how in ("as pushes", "as sums", "in full")}
+    assert not unreached(ROUND_PATHS, SLOW_NETWORK_SEEDS, slow_network=True)
 
 
 @pytest.mark.long

@@ -29,6 +29,8 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
+pytestmark = pytest.mark.system  # these simulations are about speed
+
 T = TypeVar("T")
 
 SIZE = 64 * 128
@@ -176,9 +178,7 @@ def test_worker_drains_in_time_despite_an_unreachable_shard(tmp_path: Path) -> N
     )
 
 
-@pytest.mark.parametrize(
-    "seconds", [pytest.param(2 * TIMEOUT, marks=pytest.mark.system), 2 * RECOVERY_TIMEOUT]
-)
+@pytest.mark.parametrize("seconds", [2 * TIMEOUT, 2 * RECOVERY_TIMEOUT])
 def test_workers_recover_promptly_after_all_peers_were_frozen(
     tmp_path: Path, seconds: float
 ) -> None:
@@ -248,7 +248,7 @@ SHARD, WORKER = (True, False), (False, True)
     [
         "bsp",
         pytest.param("ssp", marks=pytest.mark.long),
-        pytest.param("asp", marks=pytest.mark.system),
+        "asp",
     ],
 )
 def test_slow_links_evict_no_worker_and_lose_no_model(

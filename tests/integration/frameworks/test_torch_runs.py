@@ -7,6 +7,7 @@ import os
 import re
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,14 +40,6 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
-@pytest.fixture(scope="module")
-def three_workers(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory of one run that has had all patterns as its phases."""
-    directory = tmp_path_factory.mktemp("patterns")
-    train(directory, "--workers", "3", "--shards", "1", str(SCRIPT), *SET_UP, *REPRODUCIBLE)
-    return directory
-
-
 def results(directory: Path, name: str) -> list[Any]:
     """Return a pattern's result in each worker that has finished it."""
     return [torch.load(path) for path in directory.glob(f"{name}-*.pt")]
@@ -57,19 +50,16 @@ def alone(name: str) -> Any:
         return execute(name, paramserver.torch.prepare)
 
 
-@pytest.mark.parametrize("name", REPRODUCIBLE)
-def test_every_worker_has_the_bits_of_one_process(name: str, three_workers: Path) -> None:
-    first, *others = results(three_workers, name)
-    torch.testing.assert_close(others, [first] * 2, rtol=0, atol=0)
-    # A limit on the size changes the order of the additions with each worker's share.
-    tolerance = 1e-6 if name == "limited_microbatch_size" else 0
-    torch.testing.assert_close(first, alone(name), rtol=0, atol=tolerance)
-
-
-@pytest.mark.parametrize("name", SET_UP)
-def test_workers_that_seed_nothing_are_set_up_alike(name: str, three_workers: Path) -> None:
-    first, *others = results(three_workers, name)
-    torch.testing.assert_close(others, [first] * 2, rtol=0, atol=0)
+def test_workers_are_set_up_alike_and_have_the_bits_of_one_process(tmp_path: Path) -> None:
+    """This is one test, because pytest-xdist would repeat a shared run in each of its processes."""
+    train(tmp_path, "--workers", "3", "--shards", "1", str(SCRIPT), *SET_UP, *REPRODUCIBLE)
+    for name in (*SET_UP, *REPRODUCIBLE):
+        assert_close = partial(torch.testing.assert_close, rtol=0, msg=f"{name}: {{}}".format)
+        first, *others = results(tmp_path, name)
+        assert_close(others, [first] * 2, atol=0)
+        if name in REPRODUCIBLE:
+            # A limit on the size changes the order of the additions with each worker's share.
+            assert_close(first, alone(name), atol=1e-6 if name == "limited_microbatch_size" else 0)
 
 
 @pytest.mark.usefixtures("no_orphans")

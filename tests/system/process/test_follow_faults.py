@@ -71,6 +71,7 @@ def kill_peer(trainer: Running, name: str) -> None:
     assert not wait_for_exit([pid], 30)
 
 
+@pytest.mark.long  # test_follow.py kills a driver and undoes a file, and the simulator kills peers
 @pytest.mark.parametrize(
     ("peers", "victims"),
     [
@@ -79,7 +80,6 @@ def kill_peer(trainer: Running, name: str) -> None:
             ("--shards", "2", "--workers", "2"),
             ("worker-0", "shard-0", "worker-1", "shard-1", "driver") * 10,
             id="50 kills",
-            marks=pytest.mark.long,
         ),
     ],
 )

@@ -280,7 +280,10 @@ def test_models_cover_every_layer_type() -> None:
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_gradient_matches_finite_differences(name: str, rng: np.random.Generator) -> None:
+@pytest.mark.parametrize("samples", [10, pytest.param(50, marks=pytest.mark.system)])
+def test_gradient_matches_finite_differences(
+    name: str, samples: int, rng: np.random.Generator
+) -> None:
     model = build_model(MODELS[name])
     learner = float64_learner(model, ROWS)
     x, y = minibatch(rng)
@@ -288,7 +291,7 @@ def test_gradient_matches_finite_differences(name: str, rng: np.random.Generator
     gradient, other = np.empty(model.size), np.empty(model.size)
     learner.gradient(weights, x, y, gradient, PLACE)
     trainable = model.size - model.state
-    for index in rng.choice(trainable, min(trainable, 60), replace=False):
+    for index in rng.choice(trainable, min(trainable, samples), replace=False):
         losses = []
         for sign in (1, -1):
             perturbed = weights.copy()

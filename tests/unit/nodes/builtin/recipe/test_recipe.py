@@ -437,7 +437,7 @@ def train_accuracy(recipe: Recipe) -> float:
     return learner.evaluate(weights, x[:count], y[:count]).sums["accuracy"] / count
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in (1, 2))])
 def test_digits_accuracy(seed: int) -> None:
     assert train_accuracy(load("digits", sets=[f"seed={seed}"])) >= 0.96
 
