@@ -9,6 +9,8 @@
 
 root=$(CDPATH='' cd -P -- "$(dirname -- "${BASH_SOURCE[0]}")/../.." && pwd)
 venv="$root/.venv"
+# `select_environment` changes these, and `venv` with them.
+python_version='' lowest=''
 
 # The help text is the comment at the top of the calling script.
 if [[ ${1:-} == --help || ${1:-} == -h ]]; then
@@ -78,9 +80,31 @@ find_python() {
   return 1
 }
 
+# Use an environment in .venvs instead of .venv. $1 is its version of Python, such as 3.14. If $2 is
+# not empty, it gets the lowest versions of the dependencies that pyproject.toml allows.
+select_environment() {
+  python_version=$1 lowest=$2
+  venv=$root/.venvs/$python_version${lowest:+-lowest}
+}
+
+# Print a Python of the selected version that can import the modules in $1, or fail. If PATH has none,
+# conda-forge's is installed into .venvs.
+selected_python() {
+  local python prefix=$root/.venvs/python-$python_version
+  while IFS= read -r python; do
+    "$python" -I -c "import $1" 2>/dev/null || continue
+    printf '%s\n' "$python"
+    return
+  done < <(PATH=$PATH:$prefix/bin type -ap "python$python_version" | grep -vF "$venv/")
+  conda_install "Python $python_version" "$prefix" "python=$python_version" &&
+    printf '%s\n' "$prefix/bin/python"
+}
+
 create_venv() {
   local python modules='ensurepip, ssl, sys, venv'
-  if ! python=$(find_python "$modules"); then
+  if [[ -n $python_version ]]; then
+    python=$(selected_python "$modules") || die "found no python$python_version that can create a venv"
+  elif ! python=$(find_python "$modules"); then
     # Debian and Ubuntu ship ensurepip in a separate package for each Python version.
     python=$(find_python sys) || python=python3
     apt_install "${python##*/}-venv" || exit 3
@@ -114,8 +138,35 @@ lock_descriptor() {
   fi
 }
 
-# Install the project in editable mode into .venv, at the versions in constraints.txt, unless that
-# is already done. $1 is an optional comma-separated list of extras.
+pip_install() {
+  # --no-compile: most modules are never imported, and Python compiles the others on first use.
+  "$venv/bin/python" -I -m pip install --quiet --disable-pip-version-check --no-input --no-compile "$@"
+}
+
+uv_install() {
+  pip_install --constraint "$root/constraints.txt" uv &&
+    "$venv/bin/python" -I -m uv pip install --quiet --python "$venv/bin/python" "$@"
+}
+
+# Install the project with the extras $1, at the pinned versions or else at the lowest ones.
+install_project() {
+  local target=(--editable "$root${1:+[$1]}") pins=(--constraint "$root/constraints.txt")
+  if [[ -n $lowest ]]; then
+    # Without --upgrade, uv would keep an installed version after its bound has been lowered.
+    uv_install --upgrade --resolution lowest-direct "${target[@]}"
+    return
+  fi
+  # uv installs the many packages of the tests faster, but it ignores pip's configuration. That may
+  # name a mirror or a proxy, or choose a build of PyTorch, which uv then keeps.
+  if [[ $1 == test* && ! $("$venv/bin/pip" config list) =~ \.(index-url|no-index|proxy)= ]]; then
+    [[ $1 != *integration* ]] || pip_install "${pins[@]}" --no-deps torch || return
+    uv_install "${pins[@]}" "${target[@]}" && return
+  fi
+  pip_install "${pins[@]}" "${target[@]}"
+}
+
+# Install the project in editable mode into the virtual environment, unless that is already done.
+# $1 is an optional comma-separated list of extras.
 ensure_environment() {
   local extras=${1:-} target="$root${1:+[$1]}" status=0 extra
   ! is_installed "$extras" || return 0
@@ -131,13 +182,11 @@ ensure_environment() {
     fi
     rm -f "$venv/.device-works"
     touch "$venv/.installing"
-    # --no-compile: most modules are never imported, and Python compiles the others on first use.
-    "$venv/bin/python" -I -m pip install --quiet --disable-pip-version-check --no-input --no-compile \
-      --constraint "$root/constraints.txt" --editable "$target" >"$venv/install.log" 2>&1 || status=$?
+    install_project "$extras" >"$venv/install.log" 2>&1 || status=$?
     rm "$venv/.installing"
     if ((status != 0)); then
       tail -n 15 "$venv/install.log" >&2
-      die "pip install failed; the full output is in $venv/install.log"
+      die "the installation failed; the full output is in $venv/install.log"
     fi
     # This installation also satisfies the base package and each of its extras alone.
     for extra in '' "$extras" ${extras//,/ }; do

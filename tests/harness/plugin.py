@@ -1,12 +1,13 @@
 """pytest plugin for all tests: tiers, seeds, timeouts with stack dumps, and process leak checks."""
 
 import asyncio
+import contextlib
 import faulthandler
+import fcntl
 import gc
 import os
 import random
 import secrets
-import select
 import signal
 import sys
 import threading
@@ -21,6 +22,8 @@ from typing import Any
 import hypothesis
 import numpy as np
 import pytest
+
+from tests.harness.process import wait_for_exit
 
 # Seconds allowed for each phase of a test; override with `@pytest.mark.timeout(seconds)`.
 TIMEOUT = 120.0
@@ -125,6 +128,21 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(5_000)
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let only one xdist worker at a time import a test module.
+
+    In a fresh clone, all workers would otherwise rewrite its assertions and compile its imports at the
+    same time, instead of loading the bytecode that the first one has written.
+    """
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as file:
+        with contextlib.suppress(OSError):  # NFS locks only files that are open for writing
+            fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -325,22 +343,9 @@ def _command(pid: int) -> str:
 def _fail_on_leaks(pids: set[int]) -> None:
     """Give the processes `EXIT_TIMEOUT` to exit; kill the remaining ones and fail, listing them."""
     leaked = []
-    deadline = time.monotonic() + EXIT_TIMEOUT
-    for pid in sorted(pids):
-        try:
-            command = _command(pid)
-            # Use a pidfd, because the PID may be reused before the kill.
-            handle = os.pidfd_open(pid)
-        except OSError:
-            continue
-        try:
-            ended, _, _ = select.select([handle], [], [], max(0.0, deadline - time.monotonic()))
-            if not ended:
-                leaked.append(f"  {pid}: {command}")
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
-        except ProcessLookupError:
-            continue
-        finally:
-            os.close(handle)
+    for pid in wait_for_exit(sorted(pids), EXIT_TIMEOUT):
+        with contextlib.suppress(OSError):  # it has just exited
+            leaked.append(f"  {pid}: {_command(pid)}")
+            os.kill(pid, signal.SIGKILL)
     if leaked:
         pytest.fail("leaked processes:\n" + "\n".join(leaked))

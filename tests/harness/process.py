@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
+POLL_SECONDS = 0.05
 THROTTLE_PATH = str(ROOT / "tests/harness/throttled")
 """A PYTHONPATH entry that makes workers sleep after each gradient."""
 SLOW_WORKERS = {"PYTHONPATH": os.pathsep.join([THROTTLE_PATH, str(ROOT)])}
@@ -117,14 +117,10 @@ class Running:
     def wait_until(self, condition: Callable[[], bool], seconds: float = 60.0) -> None:
         """Wait until ``condition()`` is true; fail if the command exits first or time runs out."""
         end = time.monotonic() + seconds
-        handle = os.pidfd_open(self.process.pid)
-        try:
-            while not condition():
-                ended, _, _ = select.select([handle], [], [], 0.05)
-                assert not ended or condition(), f"the command exited early: {self.stderr}"
-                assert time.monotonic() < end, f"timed out after {seconds} s: {self.stderr}"
-        finally:
-            os.close(handle)
+        while not condition():
+            is_running = bool(wait_for_exit([self.process.pid], POLL_SECONDS))
+            assert is_running or condition(), f"the command exited early: {self.stderr}"
+            assert time.monotonic() < end, f"timed out after {seconds} s: {self.stderr}"
 
     def finish(self, seconds: float = 120.0) -> tuple[int, dict[str, Any]]:
         """Wait for the command to exit; return its exit code and JSON result."""
@@ -176,15 +172,16 @@ def signal_all(pids: Iterable[int], number: signal.Signals) -> None:
 def wait_for_exit(pids: list[int], seconds: float) -> list[int]:
     """Wait up to ``seconds`` for processes to exit; return the PIDs that are still running."""
     end = time.monotonic() + seconds
-    left = []
-    for pid in pids:
-        try:
-            handle = os.pidfd_open(pid)
-        except ProcessLookupError:
-            continue
-        try:
-            if not select.select([handle], [], [], max(end - time.monotonic(), 0))[0]:
-                left.append(pid)
-        finally:
-            os.close(handle)
-    return left
+    # This polls because conda-forge's Python has no os.pidfd_open.
+    while (pids := list(filter(_is_running, pids))) and time.monotonic() < end:
+        time.sleep(POLL_SECONDS)
+    return pids
+
+
+def _is_running(pid: int) -> bool:
+    """Return True until the last thread of a process has exited, without reaping the process."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_bytes()
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return b"\nState:\tZ" not in status or b"\nThreads:\t1\n" not in status

@@ -28,7 +28,7 @@ from tests.harness.users import FIRST_UID
 
 TIMEOUT = 60.0
 DRIVER_ADDRESS = "10.79.0.1"
-UNPACKED = (ROOT / ".venv/openssh").resolve()
+UNPACKED = (Path(sys.prefix) / "openssh").resolve()
 SERVER_CONFIGURATION = """\
 HostKey /run/host/key
 AuthorizedKeysFile /run/host/authorized_keys

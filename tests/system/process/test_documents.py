@@ -11,15 +11,48 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.harness.process import ROOT, Running, environment, run
+from tests.harness.wheels import PACKAGES, Environment, build
 from tests.harness.zookeeper.server import LocalEnsemble
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
+
+WHEEL = [pytest.mark.long, pytest.mark.wheel]
+also_with_the_wheel = pytest.mark.parametrize(
+    "python", ["checkout", pytest.param("wheel", marks=WHEEL)], indirect=True
+)
+"""Repeats a test of the README's examples for ``scripts/test --wheel``."""
+
+
+@pytest.fixture(scope="module")
+def installed_wheel(tmp_path_factory: pytest.TempPathFactory) -> Environment:
+    """An environment with only the built wheel and the newest versions of its dependencies."""
+    wheel = build(ROOT, "wheel", tmp_path_factory.mktemp("wheel"))
+    installed = Environment(tmp_path_factory.mktemp("venv"), share_dependencies=False)
+    installed.pip("install", "--quiet", "--no-compile", wheel, timeout=600)
+    for package in PACKAGES:
+        assert installed.locate(package, installed.path).is_relative_to(installed.packages)
+    return installed
+
+
+@pytest.fixture
+def python(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """The interpreter that runs the examples. They find a copy of examples/ in ``tmp_path``."""
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    if getattr(request, "param", "checkout") == "wheel":
+        return str(request.getfixturevalue("installed_wheel").program("python"))
+    return sys.executable
+
+
+def activated(python: str) -> dict[str, str]:
+    """Return the variables of a shell that sees only the packages of an interpreter's environment."""
+    return {"PATH": f"{Path(python).parent}:{os.environ['PATH']}", "PYTHONPATH": ""}
 
 
 def code_blocks(document: str, language: str) -> list[str]:
@@ -27,18 +60,19 @@ def code_blocks(document: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
 
 
-def start_python(code: str, cwd: Path) -> subprocess.Popen[str]:
+def start_python(python: str, code: str, cwd: Path) -> subprocess.Popen[str]:
     """Run ``code`` in a new interpreter, capturing its stdout."""
-    command = [sys.executable, "-c", code]
-    return subprocess.Popen(command, cwd=cwd, env=environment(), stdout=subprocess.PIPE, text=True)
+    command, env = [python, "-c", code], environment(**activated(python))
+    return subprocess.Popen(command, cwd=cwd, env=env, stdout=subprocess.PIPE, text=True)
 
 
 @pytest.mark.parametrize(
-    "document",
+    ("python", "document"),
     [
-        "README.md",
+        ("checkout", "README.md"),
+        pytest.param("wheel", "README.md", marks=WHEEL),
         *(
-            pytest.param(f"docs/{name}.md", marks=pytest.mark.long)
+            pytest.param("checkout", f"docs/{name}.md", marks=pytest.mark.long)
             for name in (
                 "tutorials/first-run",
                 "tutorials/fault-tolerance",
@@ -48,16 +82,15 @@ def start_python(code: str, cwd: Path) -> subprocess.Popen[str]:
             )
         ),
     ],
+    indirect=["python"],
 )
-@pytest.mark.timeout(300)
-def test_shell_examples(tmp_path: Path, document: str) -> None:
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+@pytest.mark.timeout(600)
+def test_shell_examples(tmp_path: Path, python: str, document: str) -> None:
     done = subprocess.run(
         ["bash", "-e"],
         input="".join(code_blocks(document, "sh")),
         cwd=tmp_path,
-        env=environment(PATH=path, PARAMSERVER_TRAIN__EPOCHS="8"),  # faster than the default
+        env=environment(**activated(python), PARAMSERVER_TRAIN__EPOCHS="8"),  # for speed
         capture_output=True,
         text=True,
         timeout=290,
@@ -71,10 +104,10 @@ def test_shell_examples(tmp_path: Path, document: str) -> None:
         assert [float(value) > 0.8 for value in accuracies] == [True] * 4
 
 
-def test_readme_training_example(tmp_path: Path) -> None:
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
+@also_with_the_wheel
+def test_readme_training_example(tmp_path: Path, python: str) -> None:
     code, _ = code_blocks("README.md", "python")
-    with start_python(code, tmp_path) as script:
+    with start_python(python, code, tmp_path) as script:
         out, _ = script.communicate(timeout=100)
     assert script.returncode == 0
     assert float(out.split()[0]) > 0.8
@@ -84,24 +117,31 @@ LINE = re.escape("weights [3.0, -2.0, 1.0]")
 
 
 @pytest.mark.parametrize(
-    ("document", "instances", "result"),
+    ("python", "document", "instances", "result"),
     [
-        ("README.md", 2, LINE),
-        ("docs/how-to/rows.md", 1, re.escape("[7] [[0.5, 1.0]]")),
-        pytest.param("docs/how-to/custom-task.md", 1, LINE, marks=pytest.mark.long),
+        ("checkout", "README.md", 2, LINE),
+        pytest.param("wheel", "README.md", 2, LINE, marks=WHEEL),
+        pytest.param("checkout", "docs/how-to/custom-task.md", 1, LINE, marks=pytest.mark.long),
+        ("checkout", "docs/how-to/rows.md", 1, re.escape("[7] [[0.5, 1.0]]")),
         pytest.param(
-            "docs/how-to/sparse-tables.md", 2, r"squared error 0\.0\d?", marks=pytest.mark.long
+            "checkout",
+            "docs/how-to/sparse-tables.md",
+            2,
+            r"squared error 0\.0\d?",
+            marks=pytest.mark.long,
         ),
     ],
+    indirect=["python"],
 )
-def test_client_example(tmp_path: Path, document: str, instances: int, result: str) -> None:
-    with Running(
-        "paramserver", "start", "--embedded", "--listen", "127.0.0.1:0", cwd=tmp_path
-    ) as peer:
+def test_client_example(
+    tmp_path: Path, python: str, document: str, instances: int, result: str
+) -> None:
+    command = "paramserver", "start", "--embedded", "--listen", "127.0.0.1:0"
+    with Running(*command, cwd=tmp_path, python=python, **activated(python)) as peer:
         peer.wait_until(lambda: "others join" in peer.stderr)
         (address,) = re.findall(r"--join (\S+);", peer.stderr)
         code = code_blocks(document, "python")[-1].replace("127.0.0.1:7000", address)
-        for script in [start_python(code, tmp_path) for _ in range(instances)]:
+        for script in [start_python(python, code, tmp_path) for _ in range(instances)]:
             out, _ = script.communicate(timeout=60)
             assert script.returncode == 0
             assert re.fullmatch(result, out.splitlines()[-1])
@@ -171,11 +211,12 @@ def test_systemd_unit_is_valid(tmp_path: Path) -> None:
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_live_model_tutorial(tmp_path: Path) -> None:
+@also_with_the_wheel
+def test_live_model_tutorial(tmp_path: Path, python: str) -> None:
     page = "docs/tutorials/live-model.md"
     mkdir, train, serve, good_days, bad_day, versions, rollback = code_blocks(page, "sh")
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    env = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    env = environment(**activated(python))
+    start = partial(Running, cwd=tmp_path, python=python, **activated(python))
 
     def shell(commands: str) -> None:
         subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=env, timeout=60, check=True)
@@ -198,8 +239,8 @@ def test_live_model_tutorial(tmp_path: Path) -> None:
 
     shell(mkdir)
     with (
-        Running(*shlex.split(train), cwd=tmp_path, PARAMSERVER_DEVICE__SELECT="numpy") as training,
-        Running(*shlex.split(serve), "--listen=127.0.0.1:0", cwd=tmp_path) as service,
+        start(*shlex.split(train), PARAMSERVER_DEVICE__SELECT="numpy") as training,
+        start(*shlex.split(serve), "--listen=127.0.0.1:0") as service,
     ):
         service.wait_until(lambda: "/predict" in service.stderr)
         (url,) = re.findall(r"http://\S+/predict", service.stderr)

@@ -154,14 +154,10 @@ class InTerminal(Running):
 
     def end(self, seconds: float = 60.0) -> int:
         """Wait for the command to exit while reading its output; return the exit code."""
-        handle = os.pidfd_open(self.process.pid)
-        try:
-            while not select.select([handle], [], [], 0.05)[0]:
-                self._read()
-                seconds -= 0.05
-                assert seconds > 0, self.stderr
-        finally:
-            os.close(handle)
+        while wait_for_exit([self.process.pid], 0.05):
+            self._read()
+            seconds -= 0.05
+            assert seconds > 0, self.stderr
         self._read()
         return self.process.wait()
 

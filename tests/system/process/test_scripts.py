@@ -27,10 +27,13 @@ case "$*" in
 *'-m venv'*)
   echo venv >>"$RECORD"
   rm -rf "${!#}" && mkdir -p "${!#}/bin" && cp "$0" "${!#}/bin/python"
-  echo "echo 'pip from ${!#}/lib'" >"${!#}/bin/pip" && chmod +x "${!#}/bin/pip"
+  echo "echo 'pip from ${!#}/lib' ${PIP_CONFIG:-}" >"${!#}/bin/pip" && chmod +x "${!#}/bin/pip"
   ;;
-*'-m pip install'*)
+*'-m pip install'*' torch') ;;
+*'-m pip install'*' uv') [[ -z ${NO_UV:-} ]] ;;
+*'-m pip install'* | *'-m uv pip install'*)
   echo "pip ${!#}" >>"$RECORD"
+  echo "$0 $*" >"$RECORD.installer"
   [[ -z ${PIP_FAILS:-} ]] || { echo 'no matching distribution' && exit 1; }
   for program in paramserver ruff mypy lint-imports mkdocs; do cp "$TOOL" "${0%/*}/$program"; done
   ;;
@@ -304,6 +307,46 @@ def test_default_tier(checkout: Checkout) -> None:
     checkout.call("run")
     assert pip_installs(checkout) == ["[test]"]
     assert system_packages(checkout) == {"ZooKeeper"}
+
+
+@pytest.mark.parametrize(
+    ("variables", "installer"),
+    [({}, "uv"), ({"NO_UV": "1"}, "pip"), ({"PIP_CONFIG": "global.index-url=mirror"}, "pip")],
+)
+def test_uv_installs_unless_it_fails_or_pip_has_a_mirror(
+    checkout: Checkout, variables: dict[str, str], installer: str
+) -> None:
+    checkout.call("test", **variables)
+    assert f" -m {installer} " in (checkout.base / "record.installer").read_text()
+
+
+@pytest.mark.parametrize(
+    ("options", "name", "versions"),
+    [
+        ("--python 3.14", "3.14", "--constraint"),
+        ("--lowest", "3.11-lowest", "--resolution lowest-direct"),
+        ("--lowest --python=3.14", "3.14-lowest", "--resolution lowest-direct"),
+    ],
+)
+def test_other_versions_get_their_own_environment(
+    checkout: Checkout, options: str, name: str, versions: str
+) -> None:
+    python = "python" + name.removesuffix("-lowest")
+    assert f"found no {python}" in checkout.call("test", *options.split(), status=3)[1]
+    checkout.add_executable(f"bin/{python}", FAKE_PYTHON)
+    out, _ = checkout.call("test", *options.split())
+    assert "<-m><not system and not integration and not long>\n" in out
+    assert "mypy" not in out
+    command = (checkout.base / "record.installer").read_text()
+    assert command.startswith(f"{checkout.root}/.venvs/{name}/bin/python ")
+    assert versions in command
+    assert not (checkout.root / ".venv").exists()
+
+
+@pytest.mark.parametrize("options", ["--python", "--python --lowest", "--python=../3.14"])
+def test_python_option_needs_a_version(checkout: Checkout, options: str) -> None:
+    assert "--python: expected" in checkout.call("test", *options.split(), status=2)[1]
+    assert checkout.record == []
 
 
 def test_system_tier(checkout: Checkout) -> None:

@@ -91,17 +91,6 @@ def test_modules_in_the_working_directory_are_ignored(
 
 
 @pytest.mark.long
-def test_wheel_trains_in_an_empty_environment(wheel: Path, tmp_path: Path) -> None:
-    probe = ("download", "--quiet", "--no-deps", "--dest", tmp_path / "probe", "typing-extensions")
-    if call(sys.executable, "-m", "pip", *probe, cwd=tmp_path).returncode != 0:
-        pytest.skip("the package index is unreachable")
-    environment = Environment(tmp_path / "venv", share_dependencies=False)
-    environment.pip("install", "--quiet", wheel, timeout=600)
-    environment.assert_trains(environment.program("paramserver"), cwd=tmp_path)
-    environment.assert_trains(environment.program("python"), "-m", "paramserver", cwd=tmp_path)
-
-
-@pytest.mark.long
 def test_editable_install_does_not_shadow_a_kernels_package(tmp_path: Path) -> None:
     """The checkout's kernels/ has no __init__.py, so an installed `kernels` takes precedence."""
     code = f"import hatchling.build; hatchling.build.build_editable({str(tmp_path)!r})"

@@ -1,0 +1,56 @@
+# Every step only calls a script, so the same command reproduces a failure in a clone.
+name: Test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    name: scripts/test ${{ matrix.options }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { python: "3.11", options: "" } # with the linters
+          - { python: "3.11", options: --lowest }
+          - { python: "3.12", options: --python 3.12 }
+          - { python: "3.13", options: --python 3.13 }
+          - { python: "3.14", options: --python 3.14 }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      # Without --strict-skips, because the runner lacks the real datasets.
+      - run: scripts/test ${{ matrix.options }}
+
+  wheel:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: scripts/test --wheel --strict-skips
+      - run: scripts/package --wheel
+      - uses: actions/upload-artifact@v6
+        with:
+          name: dist
+          path: dist/
+          if-no-files-found: error
