@@ -59,7 +59,7 @@ def test_other_threads_run_while_the_first_launch_compiles(with_all_queues: Open
     samples = 0
     while launch.is_alive():
         frame = sys._current_frames().get(launch.ident or 0)
-        samples += frame is not None and frame.f_code.co_filename.endswith("kernel.py")
+        samples += frame is not None and frame.f_code.co_filename.endswith("native_launch.py")
         time.sleep(0.001)
     device.finish()
     assert samples > 5
