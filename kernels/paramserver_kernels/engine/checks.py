@@ -85,7 +85,7 @@ def check_arrays(op_name: str, *pairs: tuple[Array | None, tuple[int, ...]]) -> 
 
 
 def check_matrix(op_name: str, x: Array, *others: Array) -> tuple[int, int]:
-    """Return the shape of the matrix `x`.
+    """Check that an operation's arrays are matrices of one shape, and return that shape.
 
     Raises:
         KernelError: `x` is not a non-empty float32 matrix, or one of the `others` differs from it in

@@ -44,7 +44,9 @@ MAX_PARALLEL = 64
 
 
 class SearchSession:
-    """One search: enter its `lock`, call `create` or `resume`, and then call `run`.
+    """Runs a hyperparameter search, and records its trials so that it can be resumed.
+
+    Inside ``with session.lock:``, call `create` or `resume`, and then call `run`.
 
     Args:
         result: Updated as the search progresses.

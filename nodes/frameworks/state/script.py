@@ -338,9 +338,12 @@ class ScriptState:
         return {name: fingerprint(value, self.framework) for name, value in variables.items()}
 
     def pack_values(self, values: Mapping[str, Any], only: Iterable[str] | None = None) -> bytes:
-        """Serialize some of the `named_objects` and `named_variables` for `load_values`.
+        """Serialize part of the script's registered state, for other workers to pass to `load_values`.
 
-        If ``only`` has names from `checksums`, the receiver keeps all other tensors as they are.
+        Args:
+            values: What to send, by name, from `named_objects` or `named_variables`.
+            only: The names of the tensors to include, as in `checksums`, or None for all. The other
+                workers keep their own values of the rest.
         """
         framework, wanted = self.framework, None
         if only is not None:

@@ -102,9 +102,10 @@ class Checkpoint:
         return self.manifest.version
 
     def with_own_state(self) -> Manifest:
-        """Return a copy of the manifest that has this object's current `spec` and `run`.
+        """Return a copy of the manifest with this object's settings (`spec`) and progress (`run`).
 
-        Use it to commit a copy of a checkpoint after changing those settings.
+        These may have been replaced since the checkpoint was read, while `manifest` has the saved ones.
+        Call this method to store the checkpoint again, as a rollback does.
         """
         run = SavedRun(spec=self.spec, progress=SavedProgress.from_dict(self.run, self.spec))
         return self.manifest.model_copy(update={"spec": self.spec.table, "run": run})

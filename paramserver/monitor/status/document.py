@@ -221,7 +221,7 @@ class Status(TypedDict, total=False):
 def describe_cluster(
     name: str, cluster_map: ClusterMap, members: Collection[MemberInfo], health: GetHealthReply
 ) -> Status:
-    """Return the status of the cluster ``name``, without the keys that only a peer has."""
+    """Build the cluster-wide part of the status document. A peer adds entries about itself."""
     now = time.time()
     checkpoints = {
         run: CheckpointAge(age=max(now - checkpoint["time"], 0.0), saved=checkpoint["saved"])
