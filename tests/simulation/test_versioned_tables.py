@@ -28,7 +28,7 @@ from tests.harness.simulation.network import Uplink
 from tests.harness.simulation.runner import simulate
 from tests.harness.simulation.versioned import Program
 from tests.harness.versions import tag_of, tagged_weights
-from tests.simulation.test_durability import SIZE, play, restart
+from tests.system.simulation.test_durability import SIZE, play, restart
 
 
 @pytest.mark.parametrize(

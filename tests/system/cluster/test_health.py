@@ -17,8 +17,8 @@ from paramserver.monitor.status.metrics import scrape
 from paramserver.peer.peer import Peer
 from tests.harness.cluster import cluster, until
 from tests.harness.simulation.durability import DurableCluster
-from tests.simulation.test_durability import create, play
 from tests.system.cluster.test_corrupt_metadata import Training
+from tests.system.simulation.test_durability import create, play
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy" / "prometheus"
 RULES = (DEPLOY / "alerts.yaml").read_text()

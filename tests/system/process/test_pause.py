@@ -23,7 +23,7 @@ RECOVERY_TIMEOUT = 7.0
 EPOCHS = 10_000
 """More epochs than any test completes."""
 RECOVERY_LIMIT = 30.0
-"""Half of the default recovery timeout. tests/simulation/test_slow_runs.py checks the exact time."""
+"""Half of the default recovery timeout. simulation/test_slow_runs.py checks the exact time."""
 
 
 def freeze_and_thaw(
@@ -103,7 +103,7 @@ def test_run_without_workers_is_checkpointed_on_sigterm(tmp_path: Path) -> None:
     assert saved.run["steps"] >= result["steps"] > 0
 
 
-@pytest.mark.long  # end_to_end/test_replacement.py kills a peer too
+@pytest.mark.long  # test_replacement.py kills a peer too
 @pytest.mark.parametrize("victim", ["peer-0", "peer-1"])
 def test_training_continues_promptly_after_a_peer_is_killed(tmp_path: Path, victim: str) -> None:
     arguments = ["train", "digits", "--json", "--epochs", "100000", "--peers", "2"]

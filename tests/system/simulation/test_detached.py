@@ -18,11 +18,11 @@ from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.runner import simulate, unwind
 from tests.harness.simulation.trace import Trace
 
-DEFAULT_SEEDS = 3
+CI_SEEDS = 3
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(DEFAULT_SEEDS), pytest.param(range(DEFAULT_SEEDS, 100), marks=pytest.mark.long)]
+    "seeds", [range(CI_SEEDS), pytest.param(range(CI_SEEDS, 100), marks=pytest.mark.long)]
 )
 def test_a_run_survives_its_drivers(seeds: range) -> None:
     results = (simulate(seed, detached=True) for seed in seeds)

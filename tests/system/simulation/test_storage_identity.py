@@ -9,7 +9,7 @@ import pytest
 from paramserver.checkpoint.storage.directory import MARKER, View, marker
 from paramserver.errors import NotReady, StorageFailed
 from tests.harness.simulation.durability import DurableCluster, MemoryDirectory
-from tests.simulation.test_durability import create, play, problems, restart, save_pushes
+from tests.system.simulation.test_durability import create, play, problems, restart, save_pushes
 
 
 def mount(world: DurableCluster, disk: MemoryDirectory, identity: str) -> None:

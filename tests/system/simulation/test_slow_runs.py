@@ -29,8 +29,6 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
-pytestmark = pytest.mark.system  # these simulations are about speed
-
 T = TypeVar("T")
 
 SIZE = 64 * 128

@@ -21,7 +21,7 @@ from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import Process, WouldBlock
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-from tests.simulation.test_slow_runs import RECOVERY_TIMEOUT, TIMEOUT, simulate_run
+from tests.system.simulation.test_slow_runs import RECOVERY_TIMEOUT, TIMEOUT, simulate_run
 
 routes = pytest.mark.parametrize("relayed", [False, True], ids=["direct", "relayed"])
 SHARD_AND_WORKERS = ((True, False), (False, True), (False, True))

@@ -58,7 +58,6 @@ def failures_of(seeds: range) -> str:
     )
 
 
-@pytest.mark.system
 def test_no_push_is_lost_in_random_restarts() -> None:
     assert failures_of(range(CI_SEEDS)) == ""
 

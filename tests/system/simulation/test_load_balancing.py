@@ -19,9 +19,7 @@ from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.loop import WouldBlock
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
-
-pytestmark = pytest.mark.system  # these simulations are about speed
+from tests.system.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
 
 BATCH_SIZE = 32
 FAST = 0.04

@@ -13,9 +13,7 @@ from paramserver.shard.replication.messages import STEP_LANES
 from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
-pytestmark = pytest.mark.system  # these simulations are about speed
-
-PAGE = Path(__file__).resolve().parents[2] / "docs/concepts/scaling.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/concepts/scaling.md"
 COMPONENT = re.compile(r"^\| ([^|`]+) \| (step|second) \| `(.+)` \| `(.+)` \|$", re.MULTILINE)
 EXAMPLE = re.compile(r"^\| [^|]+ \| ([\d.]+ MB \| .+) \|$", re.MULTILINE)
 LONG = (pytest.mark.long, pytest.mark.timeout(2400))  # starting 512 peers takes a million frames

@@ -19,7 +19,7 @@ from paramserver.shard.slice import Round
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.slow_network import SGD
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-from tests.simulation.test_slow_runs import SHARD, SIZE, SLOW, TIMEOUT, WORKER, simulate_run
+from tests.system.simulation.test_slow_runs import SHARD, SIZE, SLOW, TIMEOUT, WORKER, simulate_run
 
 TABLE = TableSpec(size=SIZE, optimizer=SGD, min_slice_bytes=MIN_SLICE_BYTES)
 SETTINGS: dict[str, Any] = {"diloco": DilocoSpec(), "local_optimizer": SGD, "local_steps": 4}
@@ -107,7 +107,6 @@ def test_workers_that_hear_of_several_synchronizations_at_once_stay_in_the_same_
     assert seconds["network"] < 2 * seconds["compute"]
 
 
-@pytest.mark.system  # its machines are slow
 def test_round_without_a_quorum_closes_at_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,7 +127,7 @@ def test_round_without_a_quorum_closes_at_its_timeout(
     assert min(without_quorum) >= TIMEOUT - 1e-6
 
 
-@pytest.mark.parametrize("overlap", [True, pytest.param(False, marks=pytest.mark.system)])
+@pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("frozen", ["process", "compute"])
 def test_frozen_worker_costs_the_others_one_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frozen: str, overlap: bool

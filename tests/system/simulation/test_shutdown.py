@@ -19,7 +19,7 @@ from paramserver.shard.messages import PushSums
 from tests.harness.simulation.arithmetic import counts
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
+from tests.system.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
 
 TABLE = TableSpec(
     size=SIZE,

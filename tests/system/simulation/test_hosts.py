@@ -181,8 +181,8 @@ def test_compressed_pushes_cross_the_link_once_in_each_direction() -> None:
     [
         (StageSums, CLIPPED),
         (PullBackup, CLIPPED),
-        pytest.param(PushSums, ADAM, marks=pytest.mark.system),
-        pytest.param(ReplicateSlices, ADAM, marks=pytest.mark.system),
+        (PushSums, ADAM),
+        (ReplicateSlices, ADAM),
     ],
 )
 def test_a_shard_that_falls_silent_costs_neither_a_timeout_nor_a_bit_of_the_result(

@@ -26,7 +26,7 @@ Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
     "seeds",
     [
         range(59, 62),  # with takeovers, joins and an interrupted total
-        pytest.param(range(12), marks=pytest.mark.system),
+        range(12),
         *(pytest.param(range(n, n + 200), marks=pytest.mark.long) for n in range(12, 3000, 200)),
     ],
     ids=str,

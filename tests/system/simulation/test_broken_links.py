@@ -64,7 +64,7 @@ def test_a_run_goes_on_without_one_end_until_the_link_is_repaired(tmp_path: Path
 @pytest.mark.parametrize(
     "case",
     [
-        *(pytest.param(case, marks=pytest.mark.system) for case in DIFFICULT),
+        *DIFFICULT,
         *(pytest.param(c, marks=pytest.mark.long) for c in EVERY_PLACEMENT if c not in DIFFICULT),
     ],
     ids=str,

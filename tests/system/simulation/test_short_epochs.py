@@ -17,7 +17,7 @@ from paramserver.training.task import StepResult
 from tests.harness.simulation.arithmetic import Arithmetic
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-from tests.simulation.test_slow_runs import simulate_run
+from tests.system.simulation.test_slow_runs import simulate_run
 
 TABLE = TableSpec(size=64, consistency="bsp", optimizer=Optimizer(name="sgd", learning_rate=1.0))
 
@@ -45,7 +45,7 @@ def test_checkpoints_have_their_best_model_while_every_epoch_improves(
 
     monkeypatch.setattr(Checkpointer, "save", observed)
     monkeypatch.setattr(Arithmetic, "evaluate", lambda *_: StepResult(16, {"loss": next(losses)}))
-    monkeypatch.setattr("tests.simulation.test_slow_runs.CHECKPOINT_INTERVAL", 0.01)
+    monkeypatch.setattr("tests.system.simulation.test_slow_runs.CHECKPOINT_INTERVAL", 0.01)
     settings: dict[str, Any] = {"epochs": 60, "batch_size": 64, "validation_examples": 16}
     events = simulate_run(tmp_path, events_of, TABLE, work=1e-4, **settings)
     assert len(saved) >= 4

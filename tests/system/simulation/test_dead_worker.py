@@ -10,8 +10,8 @@ import pytest
 from paramserver.base.timing import MIN_DISCONNECT_GRACE
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
-from tests.simulation.test_shutdown import TABLE, after_early_push
-from tests.simulation.test_slow_runs import SHARD, WORKER, simulate_run
+from tests.system.simulation.test_shutdown import TABLE, after_early_push
+from tests.system.simulation.test_slow_runs import SHARD, WORKER, simulate_run
 
 
 @pytest.mark.parametrize("dead", [True, False])

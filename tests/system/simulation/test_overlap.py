@@ -16,7 +16,7 @@ from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver_kernels.engine.magnitude import is_finite
 from tests.harness.simulation.invariants import check_final_state
 from tests.harness.simulation.training import RunOutcome
-from tests.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
+from tests.system.simulation.test_slow_runs import SHARD, SIZE, WORKER, simulate_run
 
 Train = Callable[..., RunDocument]
 
@@ -27,7 +27,7 @@ def train(
 ) -> Train:
     """Train with one worker; a minibatch takes ``compute`` seconds, a push or pull ``transfer``."""
     caplog.set_level(logging.CRITICAL)
-    monkeypatch.setattr("tests.simulation.test_slow_runs.CHECKPOINT_INTERVAL", 1e6)
+    monkeypatch.setattr("tests.system.simulation.test_slow_runs.CHECKPOINT_INTERVAL", 1e6)
 
     async def finish(_: object, __: object, training: asyncio.Task[RunOutcome]) -> RunOutcome:
         return await training

@@ -24,8 +24,6 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
-pytestmark = pytest.mark.system  # these simulations are about speed
-
 MBIT = 1e6 / 8
 ETHERNET, WIFI, REMOTE = (0.0, 50 * MBIT), (0.003, 40 * MBIT), (0.025, 1000 * MBIT)
 """One-way delay in seconds, and bytes per second."""

@@ -61,9 +61,7 @@ def failures_of(seeds: range, *, rows: bool = False) -> str:
     )
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(3), pytest.param(range(3, CI_SEEDS), marks=pytest.mark.system)]
-)
+@pytest.mark.parametrize("seeds", [range(3), range(3, CI_SEEDS)])
 def test_acknowledged_checkpoints_survive_random_faults(seeds: range) -> None:
     assert failures_of(seeds) == ""
 

@@ -128,8 +128,8 @@ def test_runs_survive_random_faults(seeds: range) -> None:
     ("consistency", "before", "after"),
     [
         ("bsp", 3, 2),
-        pytest.param("ssp", 1, 3, marks=pytest.mark.system),
-        pytest.param("asp", 2, 1, marks=pytest.mark.system),
+        ("ssp", 1, 3),
+        ("asp", 2, 1),
     ],
 )
 def test_a_restarted_cluster_of_another_size_loads_its_own_slices(

@@ -1,0 +1,1 @@
+"""Simulated clusters in particular situations. The core protocol is in ``tests/simulation``."""
