@@ -36,6 +36,7 @@ MAX_LISTED_COLUMNS = 10
 _MISLEADING_DIRECTORIES = {
     "_temporary": "the job that writes it has not finished",
     "_delta_log": "it is a Delta table, whose files include old rows: save it as plain Parquet",
+    ".hoodie": "it is a Hudi table, whose files include old rows: save it as plain Parquet",
 }
 
 
