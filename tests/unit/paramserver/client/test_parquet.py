@@ -123,3 +123,11 @@ async def test_only_a_regular_file_is_written(tmp_path: Path) -> None:
     for path in tmp_path, tmp_path / "missing/rows.parquet":
         with pytest.raises(UserError, match="cannot export"):
             await write_batches(path, 2, repeated(1))
+
+
+@pytest.mark.parametrize("marker", ["_delta_log", ".hoodie"])
+async def test_a_table_format_that_keeps_old_rows_is_refused(tmp_path: Path, marker: str) -> None:
+    pq.write_table(pa.table({"id": [1], "weights": [[1.0]]}), tmp_path / "part.parquet")
+    (tmp_path / marker).mkdir()
+    with pytest.raises(UserError, match=f"contains {marker}"):
+        await RowSource(tmp_path, 1, "id", "weights").check()
