@@ -25,9 +25,13 @@ ticket in an expired window, so the log cannot have forgotten a push whose ticke
 push that the log does not know is rejected with a new ticket. If the worker knows that no earlier
 attempt was applied, it sends the push again with that ticket.
 
-A worker that has received no reply yet sends the ticket 0. The log accepts such pushes from its first
-`MAX_WORKERS` workers, whom it never forgets. It can therefore tell any later worker that its push was
-not applied, even if that worker's first attempt went unanswered.
+A worker that has received no reply yet sends the ticket 0. The log remembers every worker from which it
+has accepted such a push. It can therefore tell any other worker that its push was not applied, even if
+that worker's first attempt went unanswered.
+
+Once the log is half full, it accepts the ticket 0 from no further worker. The first window that expires
+invalidates that ticket, so a push that was accepted just before could not be retried. This way, at least
+``MAX_WORKERS // 2`` other workers arrive in between.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ class DedupLog:
         self._windows: dict[PeerId, _Window] = {}  # most recently active last
         self._watermark = NEVER
         self._unticketed: dict[PeerId, None] = {}  # the workers that have pushed with the ticket 0
+        self._requires_tickets = False  # of all other workers
         self._evicted: dict[PeerId, None] = {}
         self.ticket = 1
 
@@ -107,13 +112,19 @@ class DedupLog:
             StaleSequence: ``detail["ticket"]`` is a valid ticket. ``detail["forgotten"]`` is False if
                 no attempt of the push has been applied, and True if the log cannot tell.
         """
-        if ticket <= self._watermark:
+        is_unticketed_newcomer = not ticket and worker not in self._unticketed
+        if is_unticketed_newcomer and self._is_half_full():
+            self._requires_tickets = True  # for good, so that no delayed copy of this push passes
+        if ticket <= self._watermark or (is_unticketed_newcomer and self._requires_tickets):
             raise StaleSequence(
                 f"a push of {worker} may be a duplicate: the worker was idle for too long, and its "
                 "deduplication records expired",
                 ticket=self.ticket,
-                forgotten=ticket > 0 or worker in self._unticketed,
+                forgotten=not is_unticketed_newcomer,
             )
+
+    def _is_half_full(self) -> bool:
+        return max(len(self._windows), len(self._unticketed)) >= MAX_WORKERS // 2
 
     def check(self, worker: PeerId, sequence: int, acknowledged_below: int) -> PushState:
         """Validate a push and return its state, without recording it. `begin` records a new push.
@@ -183,18 +194,13 @@ class DedupLog:
         if ticket > window.ticket:
             window.ticket, self.ticket = ticket, max(self.ticket, ticket + 1)
         elif not ticket:
-            self._record_unticketed(worker)
+            self._unticketed[worker] = None
         if acknowledged_below > window.acknowledged_below:
             window.acknowledged_below = acknowledged_below
             for old, seen in [*window.seen.items()]:
                 if old < acknowledged_below and not seen.in_flight:
                     del window.seen[old]
         return window
-
-    def _record_unticketed(self, worker: PeerId) -> None:
-        self._unticketed[worker] = None
-        if len(self._unticketed) > MAX_WORKERS:
-            self._raise_watermark(0)  # so that no further worker is added
 
     def _raise_watermark(self, ticket: int) -> None:
         self._watermark, self.ticket = max(self._watermark, ticket), max(self.ticket, ticket + 1)
@@ -235,7 +241,7 @@ class DedupLog:
         if kind is EntryKind.WATERMARK:
             self._raise_watermark(ticket)
         elif kind is EntryKind.UNTICKETED:
-            self._record_unticketed(worker)
+            self._unticketed[worker] = None
         elif kind is EntryKind.EVICTED:
             self.evict(worker)
         else:

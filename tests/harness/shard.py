@@ -137,6 +137,7 @@ class FakeShard:
         acknowledged_below: int = 0,
         scale: float = 1.0,
         slices: list[Slice] | None = None,
+        ticket: int = 0,
     ) -> SequencedPush:
         to = self.slices if slices is None else slices
         size = sum(slice_.size for slice_ in to)
@@ -148,6 +149,7 @@ class FakeShard:
             acknowledged_below=acknowledged_below,
             scale=scale,
             slices=[PushedSlice(slice_.index, 7, 0) for slice_ in to],
+            ticket=ticket,
         )
         return SequencedPush(self.table, message, to, np.full(size, value, np.float32))
 

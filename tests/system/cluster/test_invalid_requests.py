@@ -275,7 +275,7 @@ async def test_two_handles_of_one_table_have_independent_sequences(rig: Rig) -> 
 async def test_expired_dedup_record_rejects_a_retry_but_not_a_new_push(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dedup, "MAX_WORKERS", 2)
+    monkeypatch.setattr(dedup, "MAX_WORKERS", 4)
     slow, idle = await rig.table(), await rig.client.open_table("t")
     await slow.push(ONE)
     await rig.send(rig.push(), ONE)
@@ -287,7 +287,7 @@ async def test_expired_dedup_record_rejects_a_retry_but_not_a_new_push(
     await slow.push(ONE)  # neither client has a deduplication record
     await idle.push(ONE)
     assert (await slow.pull() == -9).all()
-    assert len(rig.shard.store.table("t").dedup._windows) == 2
+    assert len(rig.shard.store.table("t").dedup._windows) == 4
 
 
 async def test_push_is_not_retried_after_its_dedup_record_expired(

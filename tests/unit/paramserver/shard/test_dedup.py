@@ -105,6 +105,24 @@ def test_idle_workers_expire(monkeypatch: pytest.MonkeyPatch) -> None:
         log.raise_if_forgotten(PeerId("w", 9), tickets[9])
 
 
+def test_first_push_can_be_retried_after_other_workers_have_arrived(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
+    dedup, pushes = DedupLog(), []
+    for incarnation in range(30):
+        worker, ticket = PeerId("w", incarnation), 0
+        try:
+            dedup.raise_if_forgotten(worker, ticket)
+        except StaleSequence as error:
+            ticket = error.detail["ticket"]
+        dedup.record(worker, 0, 0, BOTH, ticket)
+        pushes.append((worker, ticket))
+        for log in (dedup, replica_of(dedup)):
+            for recent in pushes[-6:]:  # each retries at a slice that it has not reached yet
+                log.raise_if_forgotten(*recent)
+
+
 def test_merged_log_does_not_displace_more_recent_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
     dedup = DedupLog()

@@ -261,7 +261,7 @@ def test_snapshots_with_long_dedup_logs_are_split_into_several_messages() -> Non
     first, second, alone = Peer(FIRST), Peer(SECOND), chains(FIRST)
     first.reconfigure(alone)
     for number in range(MAX_WORKERS):
-        first.shard.finish(first.shard.push(PeerId(f"program-{number}", 1), 0, 1.0))
+        first.shard.finish(first.shard.push(PeerId(f"program-{number}", 1), 0, 1.0, ticket=1))
     joining = alone.with_chains(lambda chain: chain._replace(joining=SECOND))
     first.reconfigure(joining)
     second.reconfigure(joining)
