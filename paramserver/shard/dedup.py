@@ -29,9 +29,9 @@ A worker that has received no reply yet sends the ticket 0. The log remembers ev
 has accepted such a push. It can therefore tell any other worker that its push was not applied, even if
 that worker's first attempt went unanswered.
 
-Once the log is half full, it accepts the ticket 0 from no further worker. The first window that expires
-invalidates that ticket, so a push that was accepted just before could not be retried. This way, at least
-``MAX_WORKERS // 2`` other workers arrive in between.
+Once the log is half full, it accepts the ticket 0 from no further worker. The first window that
+expires invalidates that ticket, so a push that was accepted just before could not be retried. This way,
+at least ``MAX_WORKERS // 2`` other workers arrive in between.
 """
 
 from __future__ import annotations

@@ -24,8 +24,8 @@ MAX_CHUNK_ROWS, MAX_CHUNK_BYTES = 8192, 32 << 20
 """The limits of a chunk. Two chunks exist at a time."""
 MIN_READS_PER_CHUNK = 16
 """With fewer reads from a chunk, passing the GIL between the threads costs more than they save."""
-MIN_TIME_SHARE = 0.1
-"""Gathering must take this share of the time. A model that computes longer keeps all cores busy."""
+MIN_TIME_SHARE = 0.03
+"""Gathering must take this share of the time, or the gain is not worth the chunks' memory."""
 
 Arrays = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 """The features, labels and sample weights of some examples, as in `Dataset.minibatch`."""
