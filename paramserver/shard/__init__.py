@@ -1,10 +1,11 @@
 """The shard, which stores slices of tables, updates and replicates them, and serves pulls and pushes.
 
 A shard does not decide which slices it holds (`paramserver.cluster` does), assign work to workers
-(`paramserver.scheduler`), or write files (`paramserver.checkpoint`). Start reading at `service`,
-which handles pulls and pushes, and then read `slice`.
+(`paramserver.scheduler`), or write files (`paramserver.checkpoint`). Start reading at `handlers`,
+which serves pulls and pushes, and then read `slice`.
 
-    service, messages   the request handlers, and the requests and replies that they exchange
+    service             the shard itself, which follows the cluster map
+    handlers/, messages the request handlers, and the requests and replies that they exchange
     replies             the conditions that replies wait for, and the building of replies
     store, table        the shard's tables, and the interface of work on a table
     slice               a slice's replicated state, and what its primary adds to that

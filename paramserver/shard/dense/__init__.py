@@ -1,7 +1,7 @@
 """Updates of a table's dense weights: the steps of BSP, and the pushes of SSP and ASP.
 
 These modules plan updates and publish their results. `paramserver.shard.jobs` does the arithmetic,
-and `paramserver.shard.service` handles the requests. Start reading at `steps` for BSP, or at `pushes`
+and `paramserver.shard.handlers` handles the requests. Start reading at `steps` for BSP, or at `pushes`
 for SSP and ASP.
 
     steps        accepts the partial sums of a BSP step, and applies the step

@@ -272,8 +272,8 @@ class Ledger:
 
         with (
             mock.patch.multiple(WorkerTable, encode=on_encode, push_checked=on_push),
-            mock.patch("paramserver.shard.service.closes_at", on_closes_at),
-            mock.patch("paramserver.shard.service.overtaken", on_overtaken),
+            mock.patch("paramserver.shard.handlers.rounds.closes_at", on_closes_at),
+            mock.patch("paramserver.shard.handlers.rounds.overtaken", on_overtaken),
             mock.patch.object(rounds.RoundWork, "finish", on_finish),
         ):
             yield

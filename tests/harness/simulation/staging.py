@@ -82,7 +82,7 @@ class StagingChecker:
 
         with (
             mock.patch.object(WorkerTable, "push_sums", on_push),
-            mock.patch("paramserver.shard.service.accept_sums", on_accept),
+            mock.patch("paramserver.shard.handlers.steps.accept_sums", on_accept),
             mock.patch.multiple(Staging, put=on_put, take=on_take),
             mock.patch.multiple(StepGradients, _finish_ahead=on_finish, drop_ahead=on_drop),
             mock.patch.object(ComputeThread, "check_finite", on_check),

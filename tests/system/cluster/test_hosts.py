@@ -19,8 +19,8 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker import learner
 from paramserver.base.arrays import Floats
 from paramserver.client.steps import StepPush
-from paramserver.shard import service
 from paramserver.shard.dense.sums import Staging
+from paramserver.shard.handlers import steps as step_handlers
 from paramserver.shard.replication.replay import Replay
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
@@ -230,8 +230,8 @@ async def test_staged_slices_of_a_poisoned_gradient_change_nothing(
 async def test_shard_checks_a_gradient_again_only_if_it_was_copied(
     hosts: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    recipe, checked = recipe_with(PLAIN), Mock(wraps=service.euclidean_norm)
-    monkeypatch.setattr(service, "euclidean_norm", checked)
+    recipe, checked = recipe_with(PLAIN), Mock(wraps=step_handlers.euclidean_norm)
+    monkeypatch.setattr(step_handlers, "euclidean_norm", checked)
     async with training(recipe, tmp_path, both=hosts, hosts=hosts) as (_, task):
         assert await weights_of(task) == train_reference(recipe, MICROBATCHES).tobytes()
     assert any(call.args[0].size for call in checked.call_args_list) == (hosts > 1)

@@ -117,7 +117,7 @@ def test_round_without_a_quorum_closes_at_its_timeout(
             without_quorum.append(now - round_.opened_at)
         return time
 
-    monkeypatch.setattr("paramserver.shard.service.closes_at", observed)
+    monkeypatch.setattr("paramserver.shard.handlers.rounds.closes_at", observed)
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=1, quorum=1.0, grace=0.0)}
     machines = [SHARD, WORKER, WORKER]
     state = simulate_run(
@@ -161,7 +161,7 @@ def test_frozen_worker_costs_the_others_one_grace_period(
         assert driver.state is not None
         return driver.state
 
-    monkeypatch.setattr("paramserver.shard.service.closes_at", observed)
+    monkeypatch.setattr("paramserver.shard.handlers.rounds.closes_at", observed)
     settings = {**SETTINGS, "diloco": DilocoSpec(fragments=2, overlap=overlap, grace=grace)}
     machines = [SHARD, *[WORKER] * 3]
     state = simulate_run(tmp_path, freeze, TABLE, work=0.05, machines=machines, **settings)

@@ -16,9 +16,10 @@ from paramserver.config.spec.table import Compression, Consistency, TableSpec
 from paramserver.rpc.requests import Request, await_response
 from paramserver.shard.compression import service as compressed
 from paramserver.shard.compression.slices import MAX_INLINE_SIZE, ErrorFeedback, SliceCodec
+from paramserver.shard.handlers.steps import MAX_INLINE_NORM_SIZE
 from paramserver.shard.messages import Pull, Push, PushedSlice, PushSums, SliceRef, Subtree
 from paramserver.shard.rows.partition import RowMemory
-from paramserver.shard.service import MAX_INLINE_NORM_SIZE, Shard
+from paramserver.shard.service import Shard
 from paramserver.shard.store import SliceStore
 from tests.harness.shard import ADD, A, running_applier
 

@@ -1,0 +1,182 @@
+"""What all request handlers of a shard share: finding slices, parsing bodies, and waiting."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from paramserver.base import Floats, PeerId
+from paramserver.config import Rows
+from paramserver.errors import (
+    BadMessage,
+    NonFinite,
+    NotReady,
+    WrongAttempt,
+)
+from paramserver.rpc import (
+    DeferredResponse,
+    HandlerResult,
+    LongPoll,
+    Request,
+    Response,
+)
+from paramserver.shard.applier import Applier
+from paramserver.shard.compression import service as compressed
+from paramserver.shard.messages import (
+    JoinRound,
+    Push,
+    PushedSlice,
+    PushSums,
+    SliceRef,
+)
+from paramserver.shard.rows import requests as row_requests
+from paramserver.shard.slice import Slice
+from paramserver.shard.store import SliceStore
+from paramserver.shard.table import ShardTable
+
+AnyRequest = Request[object]
+Responder = Callable[[bool], HandlerResult]
+"""A function that builds a response after a long poll.
+
+Its argument is True if the awaited condition was met, and False if the long poll timed out.
+"""
+
+
+class ShardHandlers:
+    """The base class of a group of request handlers. It takes the arguments of `Shard`."""
+
+    def __init__(self, me: PeerId, applier: Applier, store: SliceStore, *, wait: float) -> None:
+        self._me = me
+        self._applier = applier
+        self._store = store
+        self._wait = wait
+
+    def _table(self, request: AnyRequest, name: str) -> ShardTable:
+        """Return the table ``name`` that a request addresses.
+
+        The method raises `WrongAttempt` if the request is meant for an earlier or later table of that
+        name.
+        """
+        table = self._store.table(name)
+        if request.attempt != table.attempt:
+            raise WrongAttempt(
+                f"table {name!r} is at attempt {table.attempt}, not {request.attempt}",
+                attempt=table.attempt,
+            )
+        return table
+
+    def _find(
+        self, request: AnyRequest, name: str, refs: Sequence[SliceRef | PushedSlice]
+    ) -> tuple[ShardTable, list[Slice]]:
+        table = self._table(request, name)
+        return table, self._store.find(table, refs)
+
+    def _reply_when(
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        ready: Callable[[], bool],
+        reply: Responder,
+        wait: float = math.inf,
+        *,
+        extend: bool = True,
+    ) -> HandlerResult:
+        """Answer a request with ``reply`` as soon as ``ready()`` is true, or when the wait times out.
+
+        ``reply`` receives whether the condition was met. The wait takes at most ``wait`` seconds or the
+        long-poll timeout. With ``extend``, it starts over whenever the table's replication progresses.
+
+        Raises:
+            Rejected: The condition is not met and the table is stopped.
+        """
+        if ready():
+            return reply(True)
+        table.raise_if_stopped()
+
+        def is_ready() -> bool:
+            if ready():
+                return True
+            table.raise_if_stopped()
+            return False
+
+        changes, timeout = self._applier.published, min(wait, self._wait)
+        transferred = table.transferred if extend else lambda: 0
+        poll = LongPoll(request, is_ready, changes, timeout, transferred, table.name)
+        return DeferredResponse(poll, reply)
+
+    def _after_commit(
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        reply: Callable[[], Response],
+        *,
+        confirm: bool = False,
+    ) -> HandlerResult:
+        """Reply once the slices' current changes are committed on all replicas.
+
+        With ``confirm``, the backups must also confirm that this shard is still the primary.
+        """
+        if table.replication is None:
+            return reply()
+
+        def respond(committed: bool) -> Response:
+            if not committed:
+                raise NotReady(f"the backups of table {table.name!r} are not responding: retry")
+            return reply()
+
+        if confirm:
+            confirmed = table.replication.confirm_condition(slices)
+            return self._reply_when(request, table, confirmed, respond)
+        return self._reply_when(request, table, table.replication.commit_condition(slices), respond)
+
+    def _body(self, request: AnyRequest, slices: Sequence[Slice], arrays: int = 1) -> Floats:
+        expected = 0
+        for slice_ in slices:
+            expected += slice_.size * 4 * arrays
+        if len(request.body) != expected:
+            raise BadMessage(f"the body has {len(request.body)} bytes, expected {expected}")
+        return np.frombuffer(request.body, np.float32)
+
+    def _pushed(
+        self,
+        request: AnyRequest,
+        table: ShardTable,
+        slices: Sequence[Slice],
+        counts: Sequence[Sequence[int]],
+        decoded: Floats | None,
+        *,
+        sets_rows: bool = False,
+    ) -> tuple[Floats, list[list[Rows]]]:
+        """Parse the body of a push into its dense gradient values and its row gradients.
+
+        The row gradients are a nested list, indexed first by gradient and then by slice.
+        """
+        body, encoded = request.body, decoded is not None
+        has_rows = bool(table.spec.rows) or any(counts)
+        if not has_rows and not encoded:
+            return self._body(request, slices, len(counts)), []
+        size = len(counts) * (
+            compressed.encoded_size(table, slices) if encoded else sum([4 * s.size for s in slices])
+        )
+        if len(body) < size or (len(body) > size and not has_rows):
+            raise BadMessage(f"the body has {len(body)} bytes, expected {size}")
+        rows = []
+        if has_rows:
+            rows = row_requests.parse_push(table, slices, counts, body[size:], sets_rows=sets_rows)
+        return np.frombuffer(body[:size], np.float32) if decoded is None else decoded, rows
+
+    def _after_decoding(
+        self,
+        request: Request[Push | JoinRound | PushSums],
+        count: int,
+        then: Callable[[Floats], HandlerResult],
+    ) -> HandlerResult:
+        """Decode the ``count`` compressed gradients of a request, and pass them to ``then``."""
+        table, slices = self._find(request, request.message.table, request.message.slices)
+        return compressed.after_decoding(self._applier, table, slices, count, request.body, then)
+
+    def _rejection(self, reason: str) -> NonFinite:
+        return NonFinite(f"{reason}: {self._me.name} did not apply it")
