@@ -59,7 +59,8 @@ class SparseOptimizer(FrozenModel):
             et al. 2013). FTRL derives the weights from its sums of gradients, so it forgets a row's
             initial value: use it for linear weights.
         learning_rate: A constant, a list of ``[first_update, rate]`` pairs, or a decay schedule from
-            `paramserver.config.spec.rates`. In FTRL it is alpha.
+            `paramserver.config.spec.rates`. In FTRL it is alpha, so a change of the rate also
+            rescales a row's weights at its next update.
         warmup: The number of updates over which the learning rate ramps up linearly.
         beta1: Adam's decay rate for the first moment.
         beta2: Adam's decay rate for the second moment.
