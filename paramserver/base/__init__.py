@@ -11,6 +11,7 @@ protocol and no configuration key. Each stands alone; `timing` is the one to rea
     hosts             DNS lookups and TCP connections
     files             atomic writes, and reads that cannot hang on special files
     formats           the versions of stored formats, and the refusal of newer ones
+    lakehouse         recognizes the files of Delta, Hudi and Iceberg tables
     arrays, spans     aligned float32 arrays; half-open ranges of indices
     histogram         a histogram of integers in bounded memory
     wording           formatting of text for users, and output to stderr
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
         stable_name,
     )
     from paramserver.base.json_documents import encode_json
+    from paramserver.base.lakehouse import refuse_lakehouse_files
     from paramserver.base.line_writer import LineWriter, nonblocking_echo
     from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
     from paramserver.base.package_names import INSTALL_ROOT, foreign_owner, safe_path

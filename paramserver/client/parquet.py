@@ -19,7 +19,14 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from paramserver.base import Floats, SerialExecutor, join_first, open_atomic, regular_file_size
+from paramserver.base import (
+    Floats,
+    SerialExecutor,
+    join_first,
+    open_atomic,
+    refuse_lakehouse_files,
+    regular_file_size,
+)
 from paramserver.config import KEY_BYTES, Ids
 from paramserver.errors import UserError
 
@@ -33,11 +40,6 @@ READ_BUFFER_BYTES = 1 << 20
 Without one, pyarrow reads a whole row group, which may be the whole file.
 """
 MAX_LISTED_COLUMNS = 10
-_MISLEADING_DIRECTORIES = {
-    "_temporary": "the job that writes it has not finished",
-    "_delta_log": "it is a Delta table, whose files include old rows: save it as plain Parquet",
-    ".hoodie": "it is a Hudi table, whose files include old rows: save it as plain Parquet",
-}
 
 
 @contextlib.asynccontextmanager
@@ -115,6 +117,8 @@ class RowSource:
         try:
             if not (files := [*_data_files(self.path)]):
                 raise ValueError("the directory has no data files")
+            if self.path.is_dir():
+                refuse_lakehouse_files(files)
             for file in files:
                 yield from self._read(file)
         except (OSError, ValueError, pa.ArrowException) as error:
@@ -183,7 +187,7 @@ def _data_files(path: Path) -> Iterator[Path]:
         yield path
         return
     for entry in sorted(path.iterdir()):
-        if reason := _MISLEADING_DIRECTORIES.get(entry.name):
-            raise ValueError(f"it contains {entry.name}, so {reason}")
+        if entry.name == "_temporary":
+            raise ValueError("it contains _temporary, so the job that writes it has not finished")
         if not entry.name.startswith(("_", ".")):
             yield from _data_files(entry)

@@ -131,3 +131,14 @@ async def test_a_table_format_that_keeps_old_rows_is_refused(tmp_path: Path, mar
     (tmp_path / marker).mkdir()
     with pytest.raises(UserError, match=f"contains {marker}"):
         await RowSource(tmp_path, 1, "id", "weights").check()
+
+
+async def test_the_data_folder_of_an_iceberg_table_is_refused(tmp_path: Path) -> None:
+    for name in "data", "metadata":
+        (tmp_path / name).mkdir()
+    await write_batches(tmp_path / "data/part.parquet", 2, repeated(1))
+    (tmp_path / "metadata/columns.metadata.json").touch()
+    assert await read(tmp_path / "data") == [(7, ROW)]
+    (tmp_path / "metadata/v1.metadata.json").touch()
+    with pytest.raises(UserError, match="an Iceberg table"):
+        await read(tmp_path / "data")

@@ -21,7 +21,7 @@ from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
 from nodes.builtin.data.readers.tabular.formats.parquet import ParquetFile
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions, Reject
 from nodes.errors import DataError
-from paramserver.base import join_first
+from paramserver.base import join_first, refuse_lakehouse_files
 
 FORMAT_KEYS = {"header", "delimiter", "decimal", "encoding", "on_error"}
 _READERS: dict[str, Callable[[Path, ReadOptions], PartReader]] = {
@@ -46,7 +46,7 @@ class Files:
             `data.source`.
 
     Raises:
-        DataError: There is no such file.
+        DataError: There is no such file, or the files are those of a Delta, Hudi or Iceberg table.
     """
 
     def __init__(self, path: Path, options: ReadOptions, kind: str | None) -> None:
@@ -58,6 +58,12 @@ class Files:
         if not self._versions:
             problem = "no file matches" if is_pattern(path) else "cannot be read: it has no files"
             raise DataError(f"{path}: {problem}")
+        # A single file is read as it is. A follow run names its first file by a pattern.
+        if len(self._versions) > 1 or path.is_dir():
+            try:
+                refuse_lakehouse_files(self._versions)
+            except ValueError as error:
+                raise DataError(f"{path}: {error}") from None
 
     @property
     def files(self) -> Sequence[Files]:

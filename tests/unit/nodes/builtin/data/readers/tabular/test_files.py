@@ -46,6 +46,20 @@ def test_spark_folders(tmp_path: Path, name: str) -> None:
     assert DataConfig(path=tmp_path / name).kind == "parquet"
 
 
+@pytest.mark.parametrize(
+    "marker", ["_delta_log/0.json", ".hoodie/hoodie.properties", "metadata/00001-ab.metadata.json"]
+)
+def test_a_table_format_that_keeps_old_rows_is_refused(tmp_path: Path, marker: str) -> None:
+    write(tmp_path / "table" / marker, "{}")
+    (partition := tmp_path / "table/data/day=1").mkdir(parents=True)
+    for name in "old", "new":
+        pq.write_table(pa.table({"x": [1]}), partition / f"{name}.parquet")
+    (tmp_path / "link").symlink_to(partition)
+    for name in "table", "table/data/day=1", "table/**/*.parquet", "link":
+        assert "include old rows" in error(tmp_path / name)
+    assert read(tmp_path / "table/**/new.parquet")["x"] == [1]
+
+
 def test_a_folder_of_images_with_a_table_is_not_a_table(tmp_path: Path) -> None:
     write(tmp_path / "labels.csv", "a,b\n")
     write(tmp_path / "cats" / "1.png", "")
