@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hmac
 import logging
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -203,6 +204,11 @@ def read_private_file(path: Path, key: str) -> bytes:
             text = file.read(MAX_PRIVATE_FILE_BYTES + 1)
         status = path.stat()
     except OSError as error:
+        if _may_be_a_secret(path):
+            raise ConfigurationError(
+                f"{key}: {error.strerror}: pass the path of a file, not its content (the value is not "
+                "shown, because it looks like a secret)"
+            ) from None
         raise ConfigurationError(f"{key}: {path}: {error.strerror}") from error
     if len(text) > MAX_PRIVATE_FILE_BYTES:
         raise ConfigurationError(
@@ -214,3 +220,10 @@ def read_private_file(path: Path, key: str) -> bytes:
             "container with mode 0440"
         )
     return text.strip()
+
+
+def _may_be_a_secret(path: Path) -> bool:
+    """Return True if ``path`` names no file, and ends like a secret in hexadecimal or in Base64."""
+    is_long_word = len(path.name) >= MIN_SECRET_BYTES and not path.suffix
+    has_padding = path.name.endswith("=")  # a slash in Base64 may have cut the name short
+    return (is_long_word or has_padding) and not os.path.lexists(path)

@@ -1,11 +1,13 @@
 """A keyring follows its file through a rotation, and no bad file takes a needed secret from it."""
 
+import traceback
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from paramserver.config.keyring import Keyring
+from paramserver.errors import ConfigurationError
 from tests.harness.keyrings import NEW, OLD, PHASES, new_keyring, write_secrets
 
 
@@ -64,3 +66,10 @@ def test_kubernetes_volume_is_followed_from_any_directory(
     publish("second", [OLD, NEW])
     keyring.reload()
     assert keyring.secrets == (OLD, NEW)
+
+
+@pytest.mark.parametrize("secret", ["5f" * 32, "5f" * 200, "Qk+7" * 9 + "/Zm9vYg="])
+def test_a_secret_in_place_of_its_file_is_not_quoted(secret: str) -> None:
+    with pytest.raises(ConfigurationError, match="not its content") as caught:
+        Keyring(Path(secret))
+    assert secret[:8] not in "".join(traceback.format_exception(caught.value))
