@@ -61,8 +61,9 @@ class PushResult:
     """The outcome of one push, summed over all primaries.
 
     Attributes:
-        applied: True if the push was applied and replicated. False if it had no effect, because its
-            BSP step was already complete, or already had this microbatch.
+        applied: True if the push was applied and replicated. False if this call had no effect, because
+            its BSP step was already complete, or already had this microbatch, as from an earlier call
+            that timed out. If the call had to repeat its requests and cannot tell, it is True.
         slices: The number of slices that received the push for the first time.
         staleness: The number of updates that those slices applied between the pull of the weights and
             this push, summed over the slices.

@@ -21,7 +21,7 @@ from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
 from paramserver.cluster import Member, TableEntry
 from paramserver.config import Rows, global_norm
-from paramserver.errors import ConnectionLost, DeadlineExceeded, NotStaged, ParamserverError
+from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
 from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
 from paramserver.shard.replication.messages import PullBackup
@@ -222,7 +222,7 @@ class StepPush:
         """True if the push had no effect, because all slices had its sums from an earlier push.
 
         Read this after `send`. It is False if the slices may have got the sums from this push itself,
-        in requests whose replies were lost.
+        in requests that failed.
         """
         return self.result.duplicate and len(self._unanswered) < len(self._squares)
 
@@ -333,7 +333,8 @@ class StepPush:
         views = None if into is None else [call.part(into.weights)]
         try:
             reply = await call.request(message, body, into=views, timeout=timeout)
-        except (ConnectionLost, DeadlineExceeded):
+        except (ParamserverError, asyncio.CancelledError):
+            # Even `Moved` may come from a primary that has applied the step and sent it to its backup.
             self._unanswered.update(call.group.indices if subtrees else ())
             raise
         if subtrees:

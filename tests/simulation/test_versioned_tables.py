@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,6 +16,7 @@ from paramserver.client.table import TableClient
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import (
     Fenced,
+    Moved,
     NonFinite,
     NotReady,
     Rejected,
@@ -229,6 +232,26 @@ async def nothing_but_a_finite_version_changes_the_table(world: DurableCluster) 
 )
 def test_that(script: Callable[[DurableCluster], Awaitable[None]]) -> None:
     play(script, replicas=2)
+
+
+def test_a_push_that_counted_before_its_slice_moved_says_so() -> None:
+    request, rejections = GroupCall.request, [Moved("demoted before the backup's acknowledgment")]
+
+    async def reject_first_reply(*arguments: Any, **options: Any) -> object:
+        reply = await request(*arguments, **options)
+        if rejections:
+            raise rejections.pop()
+        return reply
+
+    async def script(world: DurableCluster) -> None:
+        await asyncio.sleep(1)
+        table = await world.client.create_table("t", [0.0], microbatches=1)
+        with mock.patch.object(GroupCall, "request", reject_first_reply):
+            result = await table.push_microbatch([1], step=0, microbatch=0)
+        assert result.duplicate
+        assert result.applied
+
+    play(script)
 
 
 def test_a_push_without_effect_says_so(caplog: pytest.LogCaptureFixture) -> None:
