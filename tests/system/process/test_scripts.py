@@ -343,6 +343,12 @@ def test_other_versions_get_their_own_environment(
     assert not (checkout.root / ".venv").exists()
 
 
+def test_other_versions_do_not_pass_without_a_device(checkout: Checkout) -> None:
+    (checkout.base / "bin/apt-get").unlink()
+    checkout.add_executable("bin/python3.11", FAKE_PYTHON)
+    assert "need a working OpenCL" in checkout.call("test", "--lowest", status=3, NO_DEVICE="1")[1]
+
+
 @pytest.mark.parametrize("options", ["--python", "--python --lowest", "--python=../3.14"])
 def test_python_option_needs_a_version(checkout: Checkout, options: str) -> None:
     assert "--python: expected" in checkout.call("test", *options.split(), status=2)[1]
