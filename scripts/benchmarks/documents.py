@@ -49,7 +49,8 @@ def _summary_table(root: Path, rows: Rows) -> list[list[str]]:
     table = [["Workload", "Baseline", "Ratio", "Measured on"]]
     for key, descriptions in rows.items():
         records = [record for record in _find(root, key) if record.rounds >= SUMMARY_ROUNDS]
-        table.append([*descriptions, _ratio_range(records), ", ".join(map(_short_cpu, records))])
+        machines = ", ".join(map(_cpu_with_caveats, records))
+        table.append([*descriptions, _ratio_range(records), machines])
     return table
 
 
@@ -93,6 +94,11 @@ def _describe(record: Record) -> str:
 
 def _format_ratio(ratio: float) -> str:
     return f"{ratio:.0f}" if ratio >= 10 else f"{ratio:.2f}"
+
+
+def _cpu_with_caveats(record: Record) -> str:
+    caveats = f" ({', '.join(record.caveats)})" if record.caveats else ""
+    return _short_cpu(record) + caveats
 
 
 def _short_cpu(record: Record) -> str:

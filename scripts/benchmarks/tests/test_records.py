@@ -29,9 +29,9 @@ def root(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def record(root: Path, cpu: str, ratio: float, rounds: int) -> None:
+def record(root: Path, cpu: str, ratio: float, rounds: int, *caveats: str) -> None:
     reporter = Reporter(io.StringIO(), as_json=False, patterns=["pull"])
-    with reporter.open("wire", "", Recorder(root, cpu, 2, "0123abcd")):
+    with reporter.open("wire", "", Recorder(root, cpu, 2, "0123abcd", caveats)):
         reporter.add_costs(Case("pull", "s"), [1.0] * rounds, [ratio] * rounds)
 
 
@@ -60,6 +60,11 @@ def test_single_round_is_only_in_the_full_table(root: Path) -> None:
     record(root, "B", 2.0, rounds=1)
     assert "| 0.50 | A |" in table(root, "summary")
     assert "2.00 (1 s) on B: 1 round, 0123abcd |" in table(root, "full")
+
+
+def test_summary_shows_caveats(root: Path) -> None:
+    record(root, "A", 2.0, 3, "busy machine")
+    assert "| 2.00 | A (busy machine) |" in table(root, "summary")
 
 
 async def test_whole_suite_is_recorded_with_its_mean_and_caveats(
