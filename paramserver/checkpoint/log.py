@@ -297,6 +297,13 @@ class CheckpointLog:
         except BadCheckpoint as error:
             raise self.damaged(key, str(error)) from None
 
+    def newest_manifest(self) -> Manifest | None:
+        """Return the newest intact manifest, if any; raise `UnsupportedFormat` like `read`."""
+        for position in self.listing().checkpoints:
+            if (manifest := self._read_if_intact(position)) is not None:
+                return manifest
+        return None
+
     def _read_if_intact(self, position: LogPosition) -> Manifest | None:
         try:
             return self.read(position)

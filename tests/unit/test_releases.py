@@ -36,7 +36,12 @@ from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.cluster.map import ClusterMap
 from paramserver.config import RunSpec, read_credential
 from paramserver.errors import BadCheckpoint, InvalidDocument, UserError
-from paramserver.training.detached.stored import StoredRun, open_runs
+from paramserver.scheduler.dispatch.ranges import EpochQueue
+from paramserver.scheduler.machine import saved
+from paramserver.scheduler.state.early_stopping import ValidationHistory
+from paramserver.scheduler.state.follow import FollowState
+from paramserver.scheduler.state.statistics import Totals
+from paramserver.training.detached.stored import Claim, StoredRun, open_runs
 from paramserver.training.driver.rollback import request_rollback
 from tests.harness.checkpoints import forged
 from tests.harness.releases import DIRECTORY, RELEASES, assert_expected, copy_case
@@ -78,6 +83,27 @@ def test_which_changes_are_compatible(fields: dict, version: int, problem: str) 
     old, new = create_model("Old", size=(int, 1)), create_model("New", **fields)
     found = list(violations({"f/1": listed(old)}, {f"f/{version}": listed(new)}))
     assert [problem in line for line in found] == ([True] if problem else [])
+
+
+def test_a_default_record_may_not_change_its_values() -> None:
+    part = create_model("Part", size=(int, 1))
+    old = list_fields("file", create_model("Old", part=(part, part())))
+    new = list_fields("file", create_model("New", part=(part, part(size=2))))
+    assert list(violations({"f/1": old}, {"f/2": new}))
+
+
+@pytest.mark.parametrize(
+    ("working", "stored"),
+    [
+        (Totals, saved.SavedTotals),
+        (EpochQueue, saved.SavedQueue),
+        (ValidationHistory, saved.SavedValidations),
+        (FollowState, saved.SavedFollow),
+    ],
+)
+def test_a_checkpoint_has_a_key_for_each_field_of_the_state(working: type, stored: type) -> None:
+    """A field without a key would go back to its default at each resume. Their names may differ."""
+    assert len(list_fields("state", working)) == len(list_fields("state", stored))
 
 
 @every_release
@@ -162,6 +188,13 @@ READERS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
         "detached",
         "storage/local/detached/states/*/?",
         lambda home: StoredRun(storage(home), *open_runs(storage(home))).state(),
+    ),
+    "takeover": (
+        "detached",
+        "storage/local/detached/checkpoints/*/log/*.json",
+        lambda home: StoredRun(storage(home), *open_runs(storage(home))).claim(
+            9, Claim(owner=None)
+        ),
     ),
 }
 """A case, the pattern of one of its files, and a function that returns something from that file."""

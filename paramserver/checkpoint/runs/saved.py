@@ -249,11 +249,7 @@ def _some(names: Sequence[str]) -> str:
 
 def newest_manifest(run: Path) -> Manifest | None:
     """Return the newest intact manifest of the run with this directory or URL, without any warning."""
-    if has_checkpoints(run):
-        for position in open_log(run).listing().checkpoints:
-            with contextlib.suppress(BadCheckpoint):
-                return open_log(run).read(position)
-    return None
+    return open_log(run).newest_manifest() if has_log(run) else None
 
 
 def load_latest(location: Path) -> Checkpoint:

@@ -314,7 +314,10 @@ class StoredRun:
 
         Raises:
             LockLost: Another peer was faster.
+            UnsupportedFormat: A newer release has continued the run.
         """
+        # Every driver would fail on a newer checkpoint, and a run that has failed loses its inputs.
+        self.checkpoints.newest_manifest()
         self._begin(tenure, claim)
         state = self.state()
         return state.updated(tenure=tenure) if state is not None else None

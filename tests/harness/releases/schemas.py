@@ -217,6 +217,8 @@ def _fields(cls: Any) -> list[tuple[str, Any, Any]]:
 def _default_text(value: object) -> str:
     if value is _MISSING:
         return ""
+    if isinstance(value, BaseModel) and value.model_fields_set:
+        value = value.model_dump(mode="json", exclude_unset=True)
     try:
         return f" = {json.dumps(value)}"
     except (
