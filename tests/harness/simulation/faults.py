@@ -13,6 +13,7 @@ from paramserver.cluster.coordination.store.messages import Transact
 from paramserver.cluster.history import initial_map
 from paramserver.errors import StoreError
 from paramserver.scheduler.messages import CheckpointDone
+from paramserver.shard.messages import Pull
 from tests.harness.simulation.cluster import Cluster, Member
 
 SLOW_DISK = 20.0
@@ -28,7 +29,9 @@ class Fault(NamedTuple):
 
     It affects the peer ``target``; a link fault affects its links to ``other``. A crash that
     ``stalls`` first holds back what the peer sends to a backup, so that the failover undoes a step.
-    With ``after_checkpoint``, ``at`` counts from the run's first checkpoint instead.
+    With ``after_checkpoint``, ``at`` counts from the run's first checkpoint instead. With
+    ``at_pull``, the stall ends as soon as a worker pulls, as it does after an early reply if the run
+    has compression.
     """
 
     kind: str
@@ -38,6 +41,7 @@ class Fault(NamedTuple):
     other: str
     stalls: bool = False
     after_checkpoint: bool = False
+    at_pull: bool = False
 
     def __str__(self) -> str:
         kind = f"stall and {self.kind}" if self.stalls else self.kind
@@ -65,6 +69,19 @@ async def _wait_for_checkpoint(cluster: Cluster) -> None:
 
     cluster.fabric.request_hooks.append(on_request)
     await reported.wait()
+
+
+async def _wait_for_pull(cluster: Cluster) -> None:
+    """Wait until a worker pulls weights that may not be committed yet, for at most `STALL` seconds."""
+    pulled = asyncio.Event()
+
+    def on_request(request: object) -> None:
+        if isinstance(request, Pull) and request.uncommitted:
+            pulled.set()
+
+    cluster.fabric.request_hooks.append(on_request)
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(pulled.wait(), STALL)
 
 
 async def _cut(cluster: Cluster, fault: Fault) -> None:
@@ -126,7 +143,7 @@ async def _crash(cluster: Cluster, fault: Fault) -> None:
     stalled = _link_to_a_backup(member) if fault.stalls else None
     if stalled is not None:
         cluster.fabric.silent.add(stalled)
-        await asyncio.sleep(STALL)
+        await (_wait_for_pull(cluster) if fault.at_pull else asyncio.sleep(STALL))
     member.crash(silently=fault.other == "host")
     try:
         await asyncio.sleep(fault.seconds)

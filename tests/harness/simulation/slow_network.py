@@ -67,7 +67,8 @@ def generate_slow_network(seed: int) -> Scenario:
         spec = scenario.spec.model_copy(
             update={"table": scenario.spec.table.model_copy(update=changes)}
         )
-        scenario = replace(scenario, spec=spec)
+        faults = tuple(fault._replace(at_pull=seed % 2 == 0) for fault in scenario.faults)
+        scenario = replace(scenario, spec=spec, faults=faults)
         scenario = with_rows(rng, scenario) if rng.random() < 0.2 else scenario
     spec, faults, names = scenario.spec, scenario.faults, range(len(scenario.members))
     if rng.random() < 0.3:
