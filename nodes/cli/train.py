@@ -22,7 +22,7 @@ from nodes.builtin import (
 )
 from nodes.cli import options
 from nodes.run import AUTO, check_no_counts, finished_result, resume_source
-from paramserver.base import echo, only_warnings, pluralize, run_loop
+from paramserver.base import echo, format_rate, only_warnings, pluralize, run_loop
 from paramserver.checkpoint import BEST_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
@@ -274,7 +274,8 @@ def _print_result(result: Result) -> None:
         where = f" on {pluralize(workers, 'worker')}" if workers else ""
         device = f" ({result.device})" if result.device is not None else ""
         print(
-            f"{result.seconds:.1f} s of training, {result.samples_per_second:,.0f} examples/s"
+            f"{result.seconds:.1f} s of training, "
+            f"{format_rate(result.samples_per_second)} examples/s"
             f"{where}{device}"
         )
     else:

@@ -136,6 +136,7 @@ if TYPE_CHECKING:
         format_age,
         format_bytes,
         format_columns,
+        format_rate,
         join_first,
         mute_notes,
         only_warnings,

@@ -52,6 +52,11 @@ def format_bytes(size: float) -> str:
     return f"{size:,.1f} TiB"
 
 
+def format_rate(rate: float) -> str:
+    """Return a rate without its unit, such as "9,872", or "0.42" for one below 10."""
+    return f"{rate:.2f}" if 0 < rate < 10 else f"{rate:,.0f}"
+
+
 def escape_controls(text: str) -> str:
     r"""Escape control characters (as \\x1b) so that untrusted text cannot drive a terminal.
 

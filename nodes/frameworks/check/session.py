@@ -210,7 +210,7 @@ class CheckSession:
             if stops and journal.read("fault"):
                 driver.send_signal(signal.SIGTERM)
                 stops = False
-            awaited = _awaited(journal)
+            awaited = _awaited(scenario, journal)
             if journal.idle_seconds() > timeout:
                 raise TimeoutError(
                     f"waited {timeout:g} s for {awaited}: if that is normal, raise --timeout"
@@ -221,9 +221,11 @@ class CheckSession:
                 echo(status)
 
 
-def _awaited(journal: RehearsalJournal) -> str:
+def _awaited(scenario: Scenario, journal: RehearsalJournal) -> str:
     """Return what a scenario is waiting for."""
     records = journal.read("started", "step", "fault", "deferred")
+    if scenario.fault == "pause":  # no new worker follows this fault
+        records = journal.read("started", "step")
     if records and records[-1].kind == "step":
         return f"the code after step {records[-1].step}"
     return "a new worker" if journal.read("fault") else "the script's first step"

@@ -15,7 +15,7 @@ from rich.segment import ControlType, Segment
 from rich.table import Table
 from rich.text import Text
 
-from paramserver.base import echo, escape_controls, redirect_echo
+from paramserver.base import echo, escape_controls, format_rate, redirect_echo
 from paramserver.monitor.events.progress import (
     EventLines,
     ProgressDisplay,
@@ -235,7 +235,7 @@ class _Content:
         fields = [
             *map(Text, format_metrics(run)),
             *(Text(f"validation {name} {value:.4f}") for name, value in first),
-            Text(f"{run['samples_per_second']:,.0f} examples/s"),
+            Text(f"{format_rate(run['samples_per_second'])} examples/s"),
             *([staleness] if run["consistency"] != "bsp" else []),
             _workers_text(run),
         ]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import TypeVar
 
-from paramserver.base import Clock, echo
+from paramserver.base import Clock, echo, format_rate
 from paramserver.monitor.events.progress import (
     LINE_WIDTH,
     EventLines,
@@ -112,7 +112,7 @@ def _status_line(run: RunDocument) -> str:
         "step": f"step {run['steps']:,}",
         "loss": "  ".join(metrics[:1]),
         "metrics": "  ".join(metrics[1:]),
-        "speed": f"{run['samples_per_second']:,.0f}/s",
+        "speed": f"{format_rate(run['samples_per_second'])}/s",
         "stale": f"stale {run['staleness']['mean']:.1f}" if run["consistency"] != "bsp" else "",
         "workers": format_workers(run),
     }

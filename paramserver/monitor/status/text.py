@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from paramserver.base import format_age, format_bytes, format_columns, pluralize
+from paramserver.base import format_age, format_bytes, format_columns, format_rate, pluralize
 from paramserver.cluster import MemberInfo
 from paramserver.monitor.events.progress import (
     format_activity,
@@ -180,7 +180,7 @@ def _progress(state: RunDocument) -> str:
     if not is_training(state):
         return format_activity(state) or str(state["status"])
     parts = [format_epoch(state), f"step {state['steps']:,}", *format_metrics(state)]
-    speed = f"{state['samples_per_second']:,.0f} examples/s on average"
+    speed = f"{format_rate(state['samples_per_second'])} examples/s on average"
     return ", ".join([*parts, speed, format_workers(state)])
 
 

@@ -3,7 +3,7 @@
 
 import { draw } from "/static/curves.js";
 import { child, descriptionList, byId, show, table, trim, write } from "/static/dom.js";
-import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, text } from "/static/text.js";
+import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, speed, text } from "/static/text.js";
 import { renderTime } from "/static/time.js";
 
 const UNRESPONSIVE_AFTER = 3; // seconds without contact before a worker is shown as unresponsive
@@ -123,7 +123,7 @@ function epochNumbers(run) {
   const workers = Object.keys(map(run.workers)).length;
   const entries = [
     ["Training time", duration(run.seconds), timeLeft(left)],
-    ["Throughput", count(rate), "examples per second"],
+    ["Throughput", speed(rate), "examples per second"],
     ["Steps", count(run.steps), `by ${count(workers)} ${workers === 1 ? "worker" : "workers"}`],
   ];
   const tested = Object.entries(map(run.test_metrics));
@@ -240,7 +240,7 @@ function renderWorkers(run, status) {
       ["Worker", ({ name }) => ({ text: name, href: statusUrl(status, name) })],
       ["Device", ({ worker }) => text(worker.device)],
       ["Examples", ({ worker }) => count(worker.examples), true],
-      ["Examples/s", ({ worker }) => count(worker.samples_per_second), true],
+      ["Examples/s", ({ worker }) => speed(worker.samples_per_second), true],
       ["State", ({ state }) => state],
     ],
     [...working, ...absent],

@@ -17,6 +17,7 @@ export const count = (value) => (isNumber(value) ? grouped.format(value) : DASH)
 export const loss = (value) => (isNumber(value) ? value.toPrecision(3) : DASH);
 const compact = new Intl.NumberFormat("en", { maximumSignificantDigits: 3, notation: "compact" });
 export const short = (value) => (isNumber(value) ? compact.format(value) : DASH);
+export const speed = (value) => (value < 10 ? short(value) : count(value));
 export const mean = (value) => (isNumber(value) ? value.toFixed(value < 10 ? 2 : 0) : DASH);
 export const percent = (value) => (isNumber(value) ? `${(100 * value).toFixed(value < 1 ? 1 : 0)} %` : DASH);
 

@@ -267,10 +267,12 @@ class AgentConnection:
                     archive = pack(files)
                     report(f"sending {package} ({format_bytes(len(archive))})")
                     self.send("archive", content=base64.b64encode(archive).decode())
+                case {"kind": "progress", "text": text} if not progress:
+                    report(text)
+                    progress = text
                 case {"kind": "progress", "text": text}:
-                    if not progress:
-                        report(text)
-                    progress = text[:80]
+                    # Alone, a line such as "Successfully installed pip" reads like the end.
+                    progress = f"still installing: {text[:80]}"
             if now >= reported_at + PROGRESS_INTERVAL:
                 reported_at = now
                 doing = progress or "waiting for the transfer, or for another run's installation"

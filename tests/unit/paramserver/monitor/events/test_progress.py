@@ -136,6 +136,12 @@ def test_the_time_left_ignores_the_speed_before_a_resume() -> None:
     assert render(display._content, 80)[0].rstrip().endswith("0:04 left")
 
 
+def test_a_slow_run_does_not_show_a_speed_of_zero() -> None:
+    content = _Content()
+    content.run = state(samples_per_second=0.416)
+    assert "  0.42 examples/s" in render(content, 120)[1]
+
+
 def test_bar_fits_and_fills_the_width() -> None:
     content = _Content()
     content.run = state(evicted={"worker-2": "gone", "drained": "shutdown"}, left=["drained"])
