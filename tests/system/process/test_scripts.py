@@ -19,7 +19,7 @@ SYSTEM_POCL = Path("/etc/OpenCL/vendors/pocl.icd").exists()
 EVERYWHERE = "<tests><scripts/benchmarks/tests>"
 TOOLS = (
     "awk bash cat chmod cksum cp dirname env find flock grep head mkdir mktemp mv readlink rm "
-    "git tail touch"
+    "git nice tail touch"
 )
 
 FAKE_PYTHON = r"""
