@@ -76,19 +76,35 @@ def _cpu_ticks(cores: Sequence[int]) -> tuple[int, int]:
 
 
 CPUINFO = Path("/proc/cpuinfo")
+EPYC_GENERATIONS = {
+    ("23", "49"): "Zen 2",
+    ("25", "1"): "Zen 3",
+    ("25", "17"): "Zen 4",
+    ("26", "2"): "Zen 5",
+}
+"""The generations of AMD's server processors, by CPU family and model number."""
 
 
 def cpu_name(cpuinfo: Path = CPUINFO) -> str:
-    """Return the CPU model name from /proc/cpuinfo, or "unknown" if it is not listed."""
+    """Return the CPU model name from /proc/cpuinfo, or "unknown" if it is not listed.
+
+    Some hypervisors call every generation "AMD EPYC". That name gets its generation appended, because
+    the results of different generations would otherwise replace each other.
+    """
     try:
         lines = cpuinfo.read_text().splitlines()
     except OSError:
         lines = []
+    fields: dict[str, str] = {}
     for line in lines:
         key, _, value = line.partition(":")
-        if key.strip() == "model name" and value.strip():
-            return value.strip()
-    return "unknown"
+        fields.setdefault(key.strip(), value.strip())
+    name = fields.get("model name") or "unknown"
+    if name != "AMD EPYC":
+        return name
+    family, model = fields.get("cpu family", "?"), fields.get("model", "?")
+    generation = EPYC_GENERATIONS.get((family, model), f"family {family} model {model}")
+    return f"{name} {generation}"
 
 
 def megabytes(pid: int, key: str) -> float:

@@ -187,6 +187,9 @@ def test_cpu_name(tmp_path: Path) -> None:
     assert cpu_name(cpuinfo) == "unknown"
     cpuinfo.write_text("processor\t: 0\nmodel name\t: Some CPU: 3 GHz\n\nmodel name\t: Other\n")
     assert cpu_name(cpuinfo) == "Some CPU: 3 GHz"
+    for model, generation in [(1, "Zen 3"), (17, "Zen 4"), (99, "family 25 model 99")]:
+        cpuinfo.write_text(f"cpu family\t: 25\nmodel\t\t: {model}\nmodel name\t: AMD EPYC\n")
+        assert cpu_name(cpuinfo) == f"AMD EPYC {generation}"
 
 
 def run_pairings(*patterns: str, as_json: bool) -> list[str]:
