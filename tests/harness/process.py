@@ -70,6 +70,12 @@ def run(
     )
 
 
+def _reset_signals() -> None:
+    """Stop ignoring SIGHUP, as under nohup, and SIGINT, as in a shell script's background job."""
+    for number in (signal.SIGHUP, signal.SIGINT):
+        signal.signal(number, signal.SIG_DFL)
+
+
 class Running:
     """A command running in the background. Use as a context manager."""
 
@@ -91,8 +97,7 @@ class Running:
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 start_new_session=True,
-                # Under nohup, the child would otherwise inherit an ignored SIGHUP.
-                preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),
+                preexec_fn=_reset_signals,
             )
 
     def __enter__(self) -> Running:
