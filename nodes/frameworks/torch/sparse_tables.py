@@ -148,10 +148,14 @@ class SparseTables:
     # A loop over microbatches
 
     def begin(self) -> None:
-        """Push earlier row gradients before a loop over microbatches, and drop any that were cleared.
+        """Prepare the sparse tables for a new loop over microbatches.
 
-        The method raises `UserError` if an unapplied gradient is from an earlier step, or was
-        modified.
+        This method pushes the row gradients that are ready, and forgets those that the script has
+        cleared with ``zero_grad``.
+
+        Raises:
+            UserError: A gradient that no optimizer has applied is from an earlier step, or the script
+                has modified it.
         """
         self.push()
         for name, pending in list(self._pending.items()):

@@ -169,7 +169,7 @@ class MeanWeights(Payload):
         ]
 
     def publish(self, job: Job) -> None:
-        """Publish the means."""
+        """Make the averaged weights the slices' current weights."""
         self._publish_weights(self._outputs, {}, bounded=False)
 
 

@@ -59,7 +59,14 @@ class LeaseRenewer:
             self._published.notify(name)
 
     async def confirm(self, table: ReplicatedTable, refs: Iterable[SliceRef]) -> list[SliceRef]:
-        """Return the slices in ``refs`` whose chain version this replica and all later ones confirm."""
+        """Check with the rest of each slice's chain that no failover has happened.
+
+        The primary calls this to renew its read leases, and each backup to pass the question on.
+
+        Returns:
+            The slices of ``refs`` for which this replica and all its successors still have the given
+            chain version. A slice is left out if a successor does not answer in time.
+        """
         groups: dict[PeerId | None, list[SliceRef]] = {}
         for ref in refs:
             local = table.slices.get(ref.slice)
