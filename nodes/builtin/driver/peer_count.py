@@ -20,7 +20,7 @@ from nodes.builtin.driver.task import RecipeTask
 
 FLOPS_PER_MULTIPLY_ADD = 6
 """A multiply-add is two operations, and the backward pass costs twice as much as the forward pass."""
-LAYER_FLOPS_PER_CORE = 5e7
+LAYER_FLOPS_PER_CORE = 4e7
 """A core is worth waking for a layer that gives it this many operations in a step."""
 PEER_FLOPS, PEER_FLOPS_PER_PARAMETER = 1e9, 500
 """The operations that a peer must compute in a step, in all and for each parameter, to outweigh its

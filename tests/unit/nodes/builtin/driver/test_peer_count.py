@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import string
+import tomllib
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from nodes.builtin.driver.peer_count import choose_peers
+from nodes.builtin.recipe.config import Recipe
+from nodes.builtin.recipe.loading import bundled_recipe_text
 from tests.harness.cluster import plan_of, recipe_of
 
 
@@ -14,10 +19,10 @@ def mlp(layers: int, units: int, batch_size: int = 1024) -> dict[str, Any]:
     return {"model__layers": [*[{"units": units}] * layers, {}], "train__batch_size": batch_size}
 
 
-DEEP, WIDE = mlp(60, 128), mlp(4, 2048)
+DEEP, WIDE = mlp(110, 96), mlp(4, 2048)
 LSTM = {
-    "model__input_shape": [32, 2],
-    "model__layers": [{"type": "lstm", "units": 256}, {}],
+    "model__input_shape": [64, 1],
+    "model__layers": [{"type": "lstm", "units": 200}, {}],
     "train__batch_size": 64,
 }
 
@@ -45,3 +50,15 @@ def test_a_run_gets_the_peers_that_pay_for_its_model(
     changes: dict[str, Any], cores: int, gpus: int, peers: int
 ) -> None:
     assert choose_peers(plan_of(recipe_of(**changes)).task, cores, gpus) == peers
+
+
+@pytest.mark.parametrize(("name", "peers"), [("charlm-transformer", 1), ("charlm-lstm", 2)])
+def test_the_language_models_get_the_documented_peers_on_two_cores(
+    name: str, peers: int, tmp_path: Path
+) -> None:
+    text = tmp_path / "input.txt"
+    text.write_text(string.printable[:65] * 100)  # as many characters as Tiny Shakespeare has
+    values = tomllib.loads(bundled_recipe_text(name))
+    values["data"]["path"] = str(text)
+    task = plan_of(Recipe.model_validate(values)).task
+    assert choose_peers(task, cores=2, gpus=0) == peers
