@@ -37,7 +37,8 @@ def test_killed_main_workers_are_replaced_in_and_after_the_loop(tmp_path: Path) 
         assert len(forked) == 1
         assert not wait_for_exit(forked, 30)
         (home / "slow").unlink()
-        running.wait_until(lambda: len(passed(home)) == 1)
+        # The checkpoint is written in the background. Without it, the next attempt would start over.
+        running.wait_until(lambda: len(passed(home)) == 1 and bool(events(home, "checkpoint")))
         os.kill(passed(home)[0], signal.SIGKILL)
         running.wait_until(lambda: len(passed(home)) == 2)
         (home / "finish").unlink()

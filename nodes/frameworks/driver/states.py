@@ -93,11 +93,20 @@ class StateService:
         """Wait for ``task`` for as long as a request may be held, and raise its error if it has one."""
         if not task.done():
             self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            task.add_done_callback(self._forget)
             await asyncio.wait({task}, timeout=LONG_POLL_FRACTION * driver.spec.timeout)
         if task.done():
             task.result()
         return not task.done()
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        """Drop a finished task, and keep asyncio from printing its error.
+
+        The error is for the worker that has asked, which may have died in the meantime.
+        """
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()
 
     @handles(PutState)
     async def _put(self, request: Request[PutState]) -> Response:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,8 @@ import pytest
 from nodes.frameworks.driver.states import StateService
 from nodes.frameworks.messages import PIECE_BYTES, PutState, ScriptSetup
 from nodes.frameworks.worker.link import DriverStore, WorkerFiles
-from paramserver.errors import BadMessage, Rejected
+from paramserver.base import cancel_and_wait
+from paramserver.errors import BadMessage, Rejected, TryAgain
 from paramserver.rpc import collect_handlers
 from paramserver.training import SavedState
 
@@ -81,6 +83,33 @@ async def test_a_state_is_committed_once_and_served_to_its_joiners(
                 with pytest.raises(BadMessage, match="damaged"):
                     await transfer
     assert not service.folder.exists()
+
+
+async def test_a_failed_commit_for_a_dead_worker_prints_no_traceback(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    committing, died = asyncio.Event(), asyncio.Event()
+
+    async def commit_state(*_: object) -> None:
+        committing.set()
+        await died.wait()
+        raise TryAgain("attempt 1 has ended")
+
+    async with StateService(tmp_path) as service:
+        cluster: Any = Cluster(service)
+        cluster.commit_state = commit_state
+        service.begin_attempt(cluster)
+        files = WorkerFiles(ScriptSetup("r", "", "0", str(service.folder)), "a")
+        store = DriverStore(cluster, files, cluster.return_outputs, cluster.spec)
+        (file := files.new()).write_bytes(b"state")
+        worker = asyncio.create_task(store.publish(SavedState(file, 10, None, checkpoint=True)))
+        await committing.wait()
+        await cancel_and_wait(worker)
+        died.set()
+        await asyncio.wait(service._tasks)
+    del service, cluster, store, worker
+    gc.collect()
+    assert "never retrieved" not in caplog.text
 
 
 async def test_only_the_state_folders_of_killed_drivers_are_deleted(tmp_path: Path) -> None:
