@@ -32,7 +32,7 @@ __all__ = [
 
 _FLOAT32 = np.dtype(np.float32)
 
-REFERENCE_THRESHOLDS = (98304, 40960, 20480)
+REFERENCE_THRESHOLDS = (49152, 20480, 7168)
 """The sizes that decide between NumPy and the kernel, for optimizers with 0, 1 and 2 state arrays.
 
 Each update in a call costs one kernel launch, and waiting for the device costs about one more. NumPy is

@@ -6,7 +6,7 @@ import pytest
 from paramserver_kernels import optimizer as optimizers
 from paramserver_kernels.engine.device_info import POCL
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.magnitude import BOUND
+from paramserver_kernels.engine.magnitude import BOUND, float_bits
 from paramserver_kernels.errors import KernelError, NotFinite
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.optimizer import OptimizerKernel
@@ -373,3 +373,33 @@ def test_kept_buffers_see_new_contents_and_keep_no_array_alive(
     reference = weakref.ref(memory)
     del memory
     assert reference() is None
+
+
+def test_kept_launches_are_not_confused_when_arrays_change_roles(
+    opencl: OpenCLEngine, rng: np.random.Generator
+) -> None:
+    if opencl.info.type != "cpu":
+        pytest.skip("non-CPU devices always use the reference")
+    spec = OptimizerSpec("momentum")
+    kernel, reference = OptimizerKernel(opencl.device, spec), ReferenceOptimizer(spec)
+    actual = np.zeros((3, 4, 48), np.float32)
+
+    def update_of(arrays: np.ndarray, size: int, role: str, rate: float) -> Update:
+        weights, state, gradient, spare = arrays[:, :size]
+        gradient.flags.writeable = False
+        update = Update(weights, weights, (state,), gradient, 1.0, rate, 1)
+        setattr(update, role, (spare,) if role.endswith("state") else spare)
+        return update
+
+    roles = "weights", "out", "gradient", "addend", "state", "old_state"
+    for step in range(120):
+        actual[...] = rng.standard_normal(actual.shape)
+        expected = actual.copy()
+        settings = rng.choice((20, 48)), rng.choice(roles), rng.random()
+        chosen = rng.permutation(3)[: 1 + step // 40]  # three updates outgrow a buffer
+        largest = kernel.apply([update_of(actual[i], *settings) for i in chosen], opencl.wait)
+        for index in chosen:
+            reference.apply(update_of(expected[index], *settings))
+        np.testing.assert_allclose(actual, expected, atol=1e-5)
+        updates = [update_of(actual[index], *settings) for index in chosen]
+        assert largest == float_bits(np.abs([(one.out, *one.state) for one in updates]).max())

@@ -168,7 +168,7 @@ class OpenCLEngine(Engine):
             self.device.check_not_recording()
             weights, out, gradient, *state = map(self._ref, arrays)
             constants = coefficients(spec, *scalars)
-            program.enqueue(weights, out, gradient, state, arrays[0].size, constants)
+            program.bind(weights, out, gradient, state, arrays[0].size)(constants)
 
         return DeviceOptimizer(spec.name, enqueue)
 

@@ -1,6 +1,7 @@
 """The fused optimizer kernel, for device arrays and for host memory."""
 
 import ctypes
+import struct
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 
@@ -33,8 +34,15 @@ The unit is a launch that the host does not wait for.
 
 MAX_KEPT_BUFFERS = 2048
 """The number of zero-copy buffers that an `OptimizerKernel` keeps, for about 128 slices with Adam."""
+MAX_KEPT_LAUNCHES = 256
+"""The number of combinations of those buffers for which it also keeps the kernel's arguments."""
+
+BoundLaunch = Callable[[Coefficients], None]
+"""Enqueues an update of fixed buffers with the coefficients of one step."""
 
 _NULL: BufferRef = (None, 0)
+_FLOAT16 = struct.Struct(f"{len(Coefficients._fields)}f{4 * (16 - len(Coefficients._fields))}x")
+"""The layout of `Coefficients` in the kernel's argument, which is a vector of 16 floats."""
 
 
 class OptimizerDevice:
@@ -70,8 +78,6 @@ class OptimizerProgram:
         text = define(values) + source("common.cl", "optimizers.cl")
         types = (*(None,) * 9, cltypes.ulong8, cltypes.float16)
         self._bytes = 4 * (3 + 2 * self._states)
-        self._constants: Coefficients | None = None
-        self._floats = np.zeros(16, np.float32)
         with device.build_lock([text]):
             self._kernel = Kernel(device, device.build(text, {}), "apply_optimizer", types)
             self._warm_up()
@@ -80,57 +86,61 @@ class OptimizerProgram:
         """Run the kernel once, since many drivers compile on the first launch."""
         weights, gradient, *state = ((self._device.buffer(4), 0) for _ in range(2 + self._states))
         constants = Coefficients(*(np.float32(1),) * len(Coefficients._fields))
-        self._device.warm_up(lambda: self.enqueue(weights, weights, gradient, state, 1, constants))
+        self._device.warm_up(partial(self.bind(weights, weights, gradient, state, 1), constants))
 
-    def enqueue(
+    def bind(
         self,
         weights: BufferRef,
         out: BufferRef,
         gradient: BufferRef,
         state: Sequence[BufferRef],
         size: int,
-        constants: Coefficients,
         *,
         max_magnitudes: BufferRef = _NULL,
         addend: object = None,
         old_state: Sequence[object] = (),
-    ) -> None:
-        """Enqueue one update of `size` elements. `out` may alias `weights`.
+    ) -> BoundLaunch:
+        """Return a function that enqueues an update of `size` elements. `out` may alias `weights`.
 
         On a CPU, `max_magnitudes` receives one uint32 per work-item: the bit pattern of the largest
         magnitude it wrote. `addend` is a whole buffer that is added to the gradient. If `old_state`
         is given, the state is read from these whole buffers.
         """
         if size == 0:
-            return
+            return lambda _: None
         per_thread = self._group.items // self._group.size
         arrays = (weights, out, gradient, *state, *(_NULL,) * (2 - self._states), max_magnitudes)
-        scalars = np.array((*(offset for _, offset in arrays), size, per_thread), np.uint64)
+        buffers, offsets = zip(*arrays, strict=True)
         # Each argument adds launch overhead, so the scalars are packed into two vectors.
-        if constants is not self._constants:
-            self._constants = constants
-            self._floats = np.zeros(16, np.float32)
-            self._floats[: len(constants)] = constants
-        self._kernel(
+        launch = partial(
+            self._kernel,
             *self._group.launch_sizes(size),
-            *(buffer for buffer, _ in arrays),
+            *buffers,
             addend,
             *(*old_state, None, None)[:2],
-            scalars,
-            self._floats,
+            np.array((*offsets, size, per_thread), np.uint64),
             work=NS_PER_BYTE * self._bytes * size,
             kernels=WAIT_COST_IN_LAUNCHES,
         )
+        return lambda constants: launch(_FLOAT16.pack(*constants))
 
 
 class OptimizerKernel:
-    """Runs the fused optimizer kernel directly on host arrays, through zero-copy buffers."""
+    """Runs the fused optimizer kernel directly on host arrays, through zero-copy buffers.
+
+    Preparing a launch takes longer than updating a small model, and a shard's updates rotate through
+    the same memory. On PoCL a buffer is only an address, so buffers and launches are kept for whichever
+    arrays are at their addresses next. Other runtimes may keep a copy of a buffer's contents, so each
+    update gets new buffers there.
+    """
 
     def __init__(self, device: DeviceContext, spec: OptimizerSpec) -> None:
         self._device = device
         self._coefficients = CoefficientCache(spec)
         self._program = OptimizerProgram(device, spec)
-        self._buffers: list[object] = []
+        self._is_pocl = device.info.platform == POCL
+        self._launches: dict[tuple[object, ...], BoundLaunch] = {}
+        self._in_flight: list[BoundLaunch] = []  # they keep their buffers alive
         self._max_magnitudes = np.zeros(0, np.uint32)
         self._max_buffer: object = None
         self._buffer_at = lru_cache(MAX_KEPT_BUFFERS)(partial(_buffer_at, device))
@@ -148,6 +158,7 @@ class OptimizerKernel:
         if total > self._max_magnitudes.size:
             self._max_magnitudes = np.zeros(2 * total, np.uint32)
             self._max_buffer = device.host_buffer(self._max_magnitudes, caller_owned=True)
+            self._launches.clear()
         try:
             start = 0
             for update, count in zip(updates, work_items, strict=True):
@@ -159,7 +170,7 @@ class OptimizerKernel:
             try:
                 wait()  # also after a failure, since earlier updates may be in flight
             finally:
-                self._buffers.clear()
+                self._in_flight.clear()
         max_bits: int = max(self._max_magnitudes[:total].tolist(), default=0)
         device.unmap(mapped)
         return max_bits
@@ -173,36 +184,43 @@ class OptimizerKernel:
         size = update.weights.size
         if size == 0:
             return
-        device = self._device
+        addend = None if update.addend is None else _address(update.addend)
+        arrays = update.weights, update.out, update.gradient, *update.state, *update.old_state
+        key = size, start, addend, *map(_address, arrays)
+        launch = self._launches.get(key)
+        to_map: Sequence[object] = ()
+        if launch is None:
+            launch, to_map = self._bind(update, start)
+            if len(self._launches) >= MAX_KEPT_LAUNCHES:
+                self._launches.clear()
+            if self._is_pocl:  # which needs no mapping either
+                self._launches[key] = launch
+        self._in_flight.append(launch)
+        launch(self._coefficients(update.scale, update.rate, update.step, update.momentum))
+        for buffer in to_map:
+            self._device.map_for_host(buffer, size)
+
+    def _bind(self, update: Update, start: int) -> tuple[BoundLaunch, list[object]]:
+        """Return the launch for `_enqueue`, and the buffers that it writes."""
         in_place = update.out is update.weights or _address(update.out) == _address(update.weights)
         weights = self._buffer(update.weights, writable=in_place)
         out = weights if in_place else self._buffer(update.out, writable=True)
-        gradient = self._buffer(update.gradient, writable=False)
         state = [self._buffer(array, writable=True) for array in update.state]
-        old = [self._buffer(array, writable=False) for array in update.old_state]
-        addend = None if update.addend is None else self._buffer(update.addend, writable=False)
-        self._program.enqueue(
+        launch = self._program.bind(
             (weights, 0),
             (out, 0),
-            (gradient, 0),
+            (self._buffer(update.gradient, writable=False), 0),
             [(buffer, 0) for buffer in state],
-            size,
-            self._coefficients(update.scale, update.rate, update.step, update.momentum),
+            update.weights.size,
             max_magnitudes=(self._max_buffer, start),
-            addend=addend,
-            old_state=old,
+            addend=None if update.addend is None else self._buffer(update.addend, writable=False),
+            old_state=[self._buffer(array, writable=False) for array in update.old_state],
         )
-        for buffer in (out, *state):
-            device.map_for_host(buffer, size)
-        self._buffers += [weights, out, gradient, addend, *state, *old]
+        return launch, [out, *state]
 
     def _buffer(self, array: np.ndarray, *, writable: bool) -> object:
-        """Return a zero-copy buffer for a contiguous array, which the caller keeps alive until `wait`.
-
-        A shard's updates rotate through the same memory. On PoCL a buffer is only an address, so it is
-        kept for whichever array is there next. Other runtimes may keep a copy of the contents.
-        """
-        if self._device.info.platform == POCL:
+        """Return a zero-copy buffer for a contiguous array, which must stay alive until `wait`."""
+        if self._is_pocl:
             return self._buffer_at(_address(array), array.nbytes, writable)
         return self._device.host_buffer(array, writable=writable, caller_owned=True)
 
@@ -217,4 +235,7 @@ def _buffer_at(device: DeviceContext, address: int, size: int, writable: bool) -
 
 
 def _address(array: np.ndarray) -> int:
+    """Return the address of a contiguous array that is not empty."""
+    if array.flags.writeable:  # ctypes is several times as fast, but refuses read-only memory
+        return ctypes.addressof(ctypes.c_char.from_buffer(array.data))
     return int(array.__array_interface__["data"][0])
