@@ -25,8 +25,11 @@ ROUNDS = 5
 SMALL_LAYERS = [{"units": 32, "activation": "relu"}, {"units": 10}]
 BARE_TARGET = 0.9
 TORCH_TARGETS = {"small": 1.5, "mnist": 1.0}
-CALL_BUDGETS = {"one-peer": (1, 300), "two-peers": (2, 1000)}
-"""For each case, the number of peers, and the Python calls that each may make in a step."""
+CALL_BUDGETS = {"one-peer": (1, 300), "two-peers": (2, 860)}
+"""For each case, the number of peers, and the Python calls that each may make in a step.
+
+The budget for two peers is half of the 1,720 calls at commit 18e7f19e.
+"""
 
 
 async def run(settings: Settings, reporter: Reporter) -> None:

@@ -22,6 +22,7 @@ LENET_DEFAULT = Case("default/lenet", "examples/s", 1.0, target=0.97)
 TRANSFORMER_DEFAULT = Case("default/transformer", "examples/s", 1.0, target=0.97)
 TRANSFORMER_TWO = Case("two-peers/transformer", "examples/s", 1.0)
 LSTM_DEFAULT = Case("default/lstm", "examples/s", 1.0, target=0.97)
+LSTM_TWO = Case("two-peers/lstm", "examples/s", 1.0)
 MNIST_STRONG = Case("global-batch/mnist", "examples/s", 1.0, target=1.35)
 LENET_STRONG = Case("global-batch/lenet", "examples/s", 1.0, target=1.35)
 LENET_WEAK = Case("worker-batch/lenet", "examples/s", 1.0, target=1.7)
@@ -30,7 +31,7 @@ CASES = (
     *(MNIST_DEFAULT, MNIST_TWO, MNIST_STRONG),
     *(LENET_DEFAULT, LENET_STRONG, LENET_WEAK),
     *(TRANSFORMER_DEFAULT, TRANSFORMER_TWO, TRANSFORMER_WEAK),
-    LSTM_DEFAULT,
+    *(LSTM_DEFAULT, LSTM_TWO),
 )
 
 
@@ -91,7 +92,10 @@ async def run(settings: Settings, reporter: Reporter) -> None:
                     one_core(transformer),
                 ),
             ),
-            (Pairing(LSTM_DEFAULT, on_cores(2, lstm), ONE_PEER, on_cores(2, _unsplit(lstm))),),
+            (
+                Pairing(LSTM_DEFAULT, on_cores(2, lstm), ONE_PEER, on_cores(2, _unsplit(lstm))),
+                Pairing(LSTM_TWO, two_peers(lstm), ONE_PEER, on_cores(2, _with_peers(1, lstm))),
+            ),
         )
         for group in groups:
             pairings = [pairing for pairing in group if pairing.case in cases]
