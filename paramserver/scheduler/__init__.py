@@ -23,7 +23,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.scheduler.advice import microbatches_setting
-    from paramserver.scheduler.dispatch.evaluation import EVAL_RANGE_SIZE, Split
+    from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.host import SchedulerHost
     from paramserver.scheduler.machine.progress import SavedProgress

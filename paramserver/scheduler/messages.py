@@ -111,7 +111,7 @@ class TrainRange:
 
 @message(102)
 class Evaluate:
-    """Task: evaluate examples `[start, stop)` of a split.
+    """Task: evaluate examples `[start, stop)` of a split, which are one or more `evaluation_ranges`.
 
     Attributes:
         step: In BSP, use the weights at the start of this step. None means the current weights,

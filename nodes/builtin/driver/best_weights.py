@@ -14,11 +14,11 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import MODEL_FILE, map_rows, open_model
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.sparse_compute import SparseModelCompute
-from paramserver.base import Floats, echo
+from paramserver.base import Floats, Span, echo
 from paramserver.checkpoint import BEST_FILE, MappedRows, add_rows, dense_part
 from paramserver.config import Ids
 from paramserver.errors import ParamserverError
-from paramserver.scheduler import EVAL_RANGE_SIZE
+from paramserver.scheduler import evaluation_ranges
 from paramserver.training import Result, read_validation
 from paramserver_kernels.factory import open_engine
 
@@ -79,8 +79,8 @@ async def _evaluate(
     compute = kind(engine, task.model, task.dataset, seed=task.recipe.seed, max_batch=1)
     if isinstance(compute, SparseModelCompute):
         compute.use_rows(_FileReader(rows))
-    for start in range(0, examples, EVAL_RANGE_SIZE):
-        stop = min(start + EVAL_RANGE_SIZE, examples)
+    for span in evaluation_ranges(Span(0, examples)):
+        start, stop = span.start, span.stop
         part = await asyncio.to_thread(compute.evaluate, None if start else weights, start, stop)
         if not part.finite:
             raise ParamserverError(f"the loss of test rows {start:,} to {stop:,} is not finite")

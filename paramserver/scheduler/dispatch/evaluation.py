@@ -2,6 +2,11 @@
 
 The ranges depend only on the size of the split, and their results are summed in range order. The
 total is therefore bit-identical regardless of the order in which workers report.
+
+For a small model, assigning a range costs a third as much as evaluating it. A lone worker therefore
+gets the first ranges of a validation as one task, and adds up their results itself. That keeps the
+order of the additions: if it reports (r0 + r1) + r2, the scheduler goes on with r3. Later ranges cannot
+be merged, because r0 + (r1 + r2) would round differently.
 """
 
 from __future__ import annotations
@@ -22,6 +27,12 @@ EVAL_RANGE_SIZE = 1000
 """Number of examples in one evaluation range."""
 MAX_EVAL_STATS_BYTES = 64 << 20
 """Limit on the evaluation statistics of one pass. If it is exceeded, all of them are discarded."""
+
+
+def evaluation_ranges(examples: Span) -> list[Span]:
+    """Divide the positions `examples` of a split into the ranges that are evaluated separately."""
+    starts = range(examples.start, examples.stop, EVAL_RANGE_SIZE)
+    return [Span(start, min(start + EVAL_RANGE_SIZE, examples.stop)) for start in starts]
 
 
 @dataclass
@@ -47,10 +58,15 @@ class Evaluation:
     stats_bytes: int = 0
 
     @classmethod
-    def create(cls, number: int, split: Split, examples: int) -> Evaluation:
-        """Create the evaluation pass with this `number`, dividing `examples` examples into ranges."""
-        starts = range(0, examples, EVAL_RANGE_SIZE)
-        spans = deque(Span(start, min(start + EVAL_RANGE_SIZE, examples)) for start in starts)
+    def create(cls, number: int, split: Split, examples: int, merged: int = 0) -> Evaluation:
+        """Create the evaluation pass with this `number`, dividing `examples` examples into ranges.
+
+        The ranges that lie within the first `merged` examples become one.
+        """
+        spans = deque(evaluation_ranges(Span(0, examples)))
+        while len(spans) > 1 and spans[1].stop <= merged:
+            spans.popleft()
+            spans[0] = Span(0, spans[0].stop)
         return cls(number, split, examples, spans)
 
     def next_range(self) -> Span | None:
@@ -106,11 +122,11 @@ class Evaluations:
     pending_since: float = 0.0
     incoming_stats: tuple[int, bytes] = field(default=(0, b""), repr=False)
 
-    def start(self, split: Split, examples: int, now: float) -> None:
-        """Start evaluating the model on the validation or test split, which has `examples` examples."""
+    def start(self, split: Split, examples: int, merged: int, now: float) -> None:
+        """Start evaluating the model on the validation or test split; see `Evaluation.create`."""
         self.passes += 1
         self.started_at = now
-        self.current = Evaluation.create(self.passes, split, examples)
+        self.current = Evaluation.create(self.passes, split, examples, merged)
 
     def task_for(
         self, worker: Worker, step: int | None, ranges: RangeAssigner, data: str | None = None

@@ -34,7 +34,11 @@ from paramserver.scheduler.state.statistics import Statistics
 from paramserver.scheduler.state.workers import Workers
 
 LOOKAHEAD_REPORTS = 3
-"""Steps are assigned this many report intervals ahead, so that one late report stalls nobody."""
+"""Steps are assigned this many report intervals ahead, so that one late report stalls nobody.
+
+A stop, a checkpoint, a new setting and a new worker all wait for the assigned steps. A worker that
+trains alone therefore gets half as many, because no other worker waits if it has to ask for more.
+"""
 MAX_LOOKAHEAD = 512
 """Maximum number of steps that are assigned ahead."""
 MAX_OPEN_EPOCHS = MAX_EVENTS // 2
@@ -165,8 +169,11 @@ class BspSteps:
         # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
         if pace is not None and pace.speed is not None and pace.speed.step > 0:
             seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
+            ahead = round(min(seconds / pace.speed.step, 2 * MAX_LOOKAHEAD))
+            if self._trains_alone(pace, workers):
+                ahead -= ahead // 2
             # Doubling from the start limits the steps that are assigned by the first estimates.
-            ahead = round(min(current - self.first, MAX_LOOKAHEAD, seconds / pace.speed.step))
+            ahead = min(ahead, current - self.first, MAX_LOOKAHEAD)
         needed = self.number + 1 if self.spec.uses_solver else current + 2
         # The margin is rounded up, because a worker must know its next step when it pushes. Between
         # hosts, the push takes most of a step, and the rest may be shorter than a report interval.
@@ -193,6 +200,11 @@ class BspSteps:
             self._cover(assignment, self._candidates(workers))
             self.assignments.append(assignment)
         return self.horizon > before
+
+    @staticmethod
+    def _trains_alone(worker: Worker, workers: Workers) -> bool:
+        """Return True if no worker but this one has a measured speed, as while the second one joins."""
+        return all(other is worker or other.speed is None for other in workers.active.values())
 
     def _next_position(self) -> tuple[int, int] | None:
         """Return the epoch and the example position at which the next steps to assign begin.

@@ -16,7 +16,7 @@ from typing import Annotated, Any
 
 from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
-from paramserver.base import PeerId
+from paramserver.base import PeerId, report_interval
 from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, RunSpec
 from paramserver.errors import ParamserverError, UserError
 from paramserver.scheduler.advice import learning_rate_setting
@@ -417,8 +417,21 @@ class Run:
         examples = self.spec.validation_examples if validating else self.spec.test_examples
         if self.step.file is not None:
             examples = self.step.file.examples
-        self.evaluations.start(split, examples, now)
+        # The driver fetches the statistics of a test by range, so those ranges stay apart.
+        merged = self._examples_at_once(examples) if validating else 0
+        self.evaluations.start(split, examples, merged, now)
         self.reschedule()
+
+    def _examples_at_once(self, examples: int) -> int:
+        """Return how many of a validation's examples may be merged into its first task.
+
+        A lone worker gets as many as it trains on between two reports. With sparse tables it gets none,
+        because it would have to pull the rows of all of them at once.
+        """
+        speed = self.workers.enabled[0].speed if self.workers.enabled_count == 1 else None
+        if speed is None or not speed.example or self.spec.table.rows:
+            return 0
+        return int(min(report_interval(1) / speed.example, examples))
 
     def range_evaluated(self, worker: Worker, number: int, sums: MetricSums, now: float) -> None:
         """Record the result of evaluation assignment `number`, and end the pass if it is complete."""

@@ -92,8 +92,13 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 
 
-DIRECTIVE_INTERVAL = 0.1
-"""Seconds for which mere progress is collected into one directive."""
+MIN_DIRECTIVE_DELAY, MAX_DIRECTIVE_DELAY, DIRECTIVE_DELAY_FRACTION = 0.1, 0.5, 0.5
+"""Mere progress reaches the driver within this fraction of the training time so far, bounded by these
+seconds.
+
+A directive carries the run's whole status, and delays a worker on the same machine by about 3 ms. The
+delay starts short so that a short run shows its progress too.
+"""
 MAX_DRIVER_DELAY = 1.0
 """Seconds for which BSP training waits for a driver that would otherwise miss the ends of epochs."""
 MAX_CHUNK_BYTES = 1 << 19
@@ -139,6 +144,7 @@ class SchedulerService:
         self._snapshots = Notifier()
         self._directives = Notifier()
         self._directed_epochs: int | None = 0  # in the last directive; None for a silent driver
+        self._directed_news = 0, 0  # the result of `_news` for the last directive
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
         self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
@@ -472,12 +478,17 @@ class SchedulerService:
         def has_changed() -> bool:
             return self.run.revision > query.after
 
-        pause = min(DIRECTIVE_INTERVAL, self._max_wait / 2) if query.after >= 0 else 0.0
-        if pause:
-            await self._status_changes.until(lambda: has_changed() and self._needs_driver(), pause)
-        await self._status_changes.until(has_changed, self._max_wait - pause)
+        def is_due() -> bool:
+            # Progress that arrives in the second half of the delay is sent at once, while it is fresh.
+            return has_changed() and (self._needs_driver() or self._clock() - asked >= delay / 2)
+
+        asked, delay = self._clock(), self._directive_delay() if query.after >= 0 else 0.0
+        if delay:
+            await self._status_changes.until(is_due, delay)
+        await self._status_changes.until(has_changed, self._max_wait - delay)
         directive = build_directive(self.run, self._replicated.time(self._now()))
         self._directed_epochs = self.run.statistics.epochs_done
+        self._directed_news = self._news()
         self._directives.notify()
         response = await self._once_committed(directive)
         # The driver does not poll while it transfers weights, which may take arbitrarily long.
@@ -485,11 +496,25 @@ class SchedulerService:
         self._driver_deadline = math.inf if busy else self._now() + self.spec.recovery_timeout
         return response
 
+    def _directive_delay(self) -> float:
+        """Return the most seconds for which mere progress is collected into one directive."""
+        delay = max(DIRECTIVE_DELAY_FRACTION * self.run.seconds(self.run.time), MIN_DIRECTIVE_DELAY)
+        return min(delay, MAX_DIRECTIVE_DELAY, self._max_wait / 2)
+
     def _needs_driver(self) -> bool:
-        """Return True if the run cannot go on until its driver has received a directive."""
+        """Return True if the run waits for its driver, or has more than mere progress to tell it."""
         run = self.run
-        holds = run.phase in (Phase.WAIT, Phase.FINISHED)
-        return holds or run.evaluations.pending_best is not None or self._driver_lags()
+        return (
+            run.phase in (Phase.WAIT, Phase.FINISHED)
+            or run.evaluations.pending_best is not None
+            or self._news() != self._directed_news
+            or self._driver_lags()
+        )
+
+    def _news(self) -> tuple[int, int]:
+        """Return the numbers of the last requested checkpoint and the last notice, such as a join."""
+        notices = self.run.journal.notices
+        return self.run.checkpoints.requested, notices[-1]["seq"] if notices else 0
 
     def _driver_lags(self) -> bool:
         """Return True if the next report could displace epochs that the driver has not seen."""

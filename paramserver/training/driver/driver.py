@@ -11,6 +11,7 @@ from pathlib import Path
 from paramserver.base import (
     PROBE_TIMEOUT,
     PauseAwareClock,
+    Span,
     cancel_and_wait,
     describe_shortfall,
     echo,
@@ -34,13 +35,19 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.scheduler import (
-    EVAL_RANGE_SIZE,
     NO_CONTACT,
     RunDocument,
     epoch_ends,
+    evaluation_ranges,
     microbatches_setting,
 )
-from paramserver.scheduler.messages import AwaitDirective, FetchEvalStats, Outcome, StopRun
+from paramserver.scheduler.messages import (
+    AwaitDirective,
+    Directive,
+    FetchEvalStats,
+    Outcome,
+    StopRun,
+)
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.best_model import set_best_aside
@@ -102,6 +109,7 @@ class Driver:
         self._device_kinds = frozenset(kinds if spec.table.consistency == "bsp" else ())
         self._stop_reason: str | None = None
         self._stop_timeout: asyncio.Timeout | None = None
+        self._long_poll: asyncio.Timeout | None = None  # lets `stop` interrupt it
         self._announced_wait: str | None = None
         self._unreachable = self._warned_unreachable = self._warned_idle = False
         self._solver: RunSolver | None = None
@@ -172,6 +180,8 @@ class Driver:
 
     def stop(self, reason: str) -> None:
         """Request a graceful stop. An unreachable run gets one more request timeout to respond."""
+        if self._long_poll is not None and not self.stopping:
+            self._long_poll.reschedule(self._loop.time())
         self._stop_reason = reason
         self._arm_stop_timeout()
 
@@ -341,8 +351,8 @@ class Driver:
 
     async def _fetch_test_payloads(self, examples: int) -> list[bytes]:
         """Download the workers' statistics of the last test pass, which had this many examples."""
-        starts = range(0, examples, EVAL_RANGE_SIZE)
-        return [await self._fetch_test_payload(start) for start in starts]
+        spans = evaluation_ranges(Span(0, examples))
+        return [await self._fetch_test_payload(span.start) for span in spans]
 
     async def _fetch_test_payload(self, start: int) -> bytes:
         """Download a worker's statistics for the range of test examples that begins at ``start``."""
@@ -460,9 +470,8 @@ class Driver:
                 if self._stop_reason is not None and not stop_sent:
                     await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
                     stop_sent = True
-                directive = await pool.request(
-                    address, AwaitDirective(name, revision), timeout=timeout
-                )
+                if (directive := await self._next_directive(address, revision)) is None:
+                    continue
                 self._check_tenure()
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {name} is still at an earlier attempt")
@@ -495,6 +504,17 @@ class Driver:
                 saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)
             if directive.finished:
                 return directive.state
+
+    async def _next_directive(self, address: str, revision: int) -> Directive | None:
+        """Wait for a directive after ``revision``; return None if `stop` is called meanwhile."""
+        request = AwaitDirective(self._spec.name, revision)
+        try:
+            async with asyncio.timeout(None) as self._long_poll:
+                return await self._peer.pool.request(address, request, timeout=self._spec.timeout)
+        except TimeoutError:
+            return None
+        finally:
+            self._long_poll = None
 
     async def _probe_replicas(self) -> None:
         """Check that a stalled run's replicas are alive while the coordinator is down.

@@ -8,14 +8,15 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
-from functools import partial
+from functools import partial, reduce
+from operator import add
 from typing import Literal, NamedTuple, TypeVar, cast
 
 from paramserver.base import Floats, Span
 from paramserver.client import TableClient
 from paramserver.config import MAX_WEIGHT, Rows, RunSpec
 from paramserver.errors import UserError
-from paramserver.scheduler import Split
+from paramserver.scheduler import Split, evaluation_ranges
 from paramserver.training.feed import FollowCompute
 from paramserver.training.task import (
     FULL_BATCH,
@@ -200,10 +201,21 @@ class ComputeThread:
         """Return the metrics of some examples.
 
         ``call`` is what `pull_rows` returned for them. This method raises the same errors as
-        `pull_rows`.
+        `pull_rows`, and `UserError` if a result's weight is invalid.
         """
-        evaluate = partial(self.compute.evaluate, weights, span.start, span.stop, split)
+        evaluate = partial(self._evaluate, weights, span, split)
         return await (self.run(evaluate) if call is None else self._run_with_rows(call, evaluate))
+
+    def _evaluate(self, weights: Floats | None, span: Span, split: Split) -> StepResult:
+        """Evaluate each range in ``span``, and add up the results in the order of the scheduler."""
+        results = []
+        for part in evaluation_ranges(span):
+            result = self.compute.evaluate(weights, part.start, part.stop, split)
+            result = with_valid_weight(result, f"{split} examples {part.start} to {part.stop}")
+            # A task may return float32 sums, which the scheduler would add as float64.
+            results.append(replace(result, sums={k: float(v) for k, v in result.sums.items()}))
+            weights = None
+        return reduce(add, results)
 
     def _sparse_gradient(self, gradient: Callable[[], StepResult]) -> tuple[StepResult, Rows]:
         assert self._rows is not None

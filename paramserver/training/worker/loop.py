@@ -32,7 +32,7 @@ from paramserver.shard import Shard
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp.trainer import BspTrainer
-from paramserver.training.worker.compute_thread import ComputeThread, Examples, with_valid_weight
+from paramserver.training.worker.compute_thread import ComputeThread, Examples
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
@@ -227,7 +227,6 @@ class RunWorker:
             result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
         except StepPassed:
             return
-        result = with_valid_weight(result, f"{work.split} examples {work.start} to {work.stop}")
         self.reporter.pending.evaluated.append(
             RangeEvaluated(work.assignment, result.examples, dict(result.sums), result.weight)
         )

@@ -57,6 +57,8 @@ SHARED_EVERY = 5
 """In one of this many seeds, several runs share the cluster."""
 RESTORE_EVERY = 17
 """In one of this many seeds, unless it resizes or shares its cluster, the run loses a last replica."""
+SMALL_EVAL_RANGES = "paramserver.scheduler.dispatch.evaluation.EVAL_RANGE_SIZE", 5
+"""A limit that gives a validation several ranges, which a lone worker then gets as one task."""
 LONE_EVERY = 19
 """In one of this many seeds, a peer trains alone in bursts, and a second one joins it for a while."""
 ROWS_RATE = 0.2
@@ -523,6 +525,9 @@ def _draw_lone_peer(rng: Random) -> Scenario:
         joins=((joins_at, "peer-1"),),
         drains=((leaves_at, "peer-1"),) if drains else (),
         hosts=draw_hosts(rng, 2),
+        limits=(SMALL_EVAL_RANGES,)
+        if changes["validation_examples"] and rng.random() < 0.5
+        else (),
     )
 
 

@@ -6,14 +6,16 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from paramserver.checkpoint import BEST_FILE, Checkpoint, Checkpointer
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.scheduler import RunDocument
-from paramserver.scheduler.messages import RequestCheckpoint, SetLearningRate, StopRun
+from paramserver.scheduler.messages import RequestCheckpoint, SetLearningRate, StopRun, WatchRun
 from paramserver.training.driver.best_model import PINNED_PREFIX, read_validation
 from paramserver.training.task import StepResult
+from paramserver.training.worker.compute_thread import ComputeThread
 from tests.harness.simulation.arithmetic import Arithmetic
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
@@ -74,3 +76,49 @@ def test_checkpoint_new_rate_and_stop_take_effect_within_a_second(tmp_path: Path
 
     table = TABLE.model_copy(update={"optimizer": Optimizer(name="adam", learning_rate=0.1)})
     simulate_run(tmp_path, operate, table, work=0.02)
+
+
+def test_stop_does_not_wait_for_the_next_directive(tmp_path: Path) -> None:
+    async def stop(cluster: Cluster, run: SimulatedRun, _: asyncio.Task[RunOutcome]) -> None:
+        await asyncio.sleep(3.0)
+        earlier = run.state
+        while run.state is earlier:
+            await asyncio.sleep(0.01)
+        assert run._driver is not None
+        cluster.host.process.context.run(run._driver.stop, "SIGTERM")
+        await asyncio.sleep(0.1)
+        peer = await cluster.host.running()
+        asking = peer.pool.request(peer.runs.address("r"), WatchRun("r", -1), timeout=1.0)
+        status = await asyncio.create_task(asking, context=cluster.host.process.context.copy())
+        assert status.state["stopped_because"] == "SIGTERM"
+
+    simulate_run(tmp_path, stop, TABLE, work=0.02)
+
+
+def test_lone_worker_validates_in_one_task_with_the_metrics_of_several_workers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # In order and in float64, only the first of these is lost to rounding.
+    losses = np.array([1, 2**60, -(2**60), 2**24, 1, 2], np.float32)
+    check, evaluate, tasks = Arithmetic.evaluate, ComputeThread._evaluate, list[int]()
+
+    def of_range(task: Arithmetic, weights: Any, start: int, stop: int, split: Any) -> StepResult:
+        check(task, weights, start, stop, split)
+        return StepResult(stop - start, {"loss": losses[start // 1000]})
+
+    def counted(thread: ComputeThread, weights: Any, span: Any, split: Any) -> StepResult:
+        tasks.append(len(span))
+        return evaluate(thread, weights, span, split)
+
+    monkeypatch.setattr(Arithmetic, "evaluate", of_range)
+    monkeypatch.setattr(ComputeThread, "_evaluate", counted)
+    settings: dict[str, Any] = {"epochs": 9, "batch_size": 64, "validation_examples": 5500}
+    results = []
+    for peers, largest in ((1, 5500), (2, 1000)):
+        tasks.clear()
+        (output := tmp_path / str(peers)).mkdir()
+        machines = [(True, True)] * peers
+        events = simulate_run(output, events_of, TABLE, work=1e-4, machines=machines, **settings)
+        results += [event["metrics"]["loss"] for event in events if event["kind"] == "validation"]
+        assert max(tasks[-6:]) == largest  # the second worker may miss the first validation
+    assert results == [(2**24 + 3) / 5500] * 18

@@ -144,12 +144,35 @@ def test_solver_gets_one_step_at_a_time() -> None:
 
 
 @pytest.mark.parametrize(
-    ("seconds", "ahead"), [(1e-6, MAX_LOOKAHEAD), (0.012, 50), (0.55, 1), (1.0, 1), (5.0, 0)]
+    ("seconds", "together", "alone"),
+    [(1e-6, MAX_LOOKAHEAD, MAX_LOOKAHEAD), (0.012, 50, 25), (0.55, 1, 1), (1.0, 1, 1), (5.0, 0, 0)],
 )
-def test_lookahead_is_bounded_in_time_and_in_steps(seconds: float, ahead: int) -> None:
-    run = started(A, microbatches=1, examples=10**6)
-    train(run, Speed(0.001, 0.0, seconds), rounds=10)
-    assert run.step.horizon - run.step.number == 2 + ahead
+def test_lookahead_is_bounded_in_time_and_in_steps(
+    seconds: float, together: int, alone: int
+) -> None:
+    for workers, ahead in (((A, B), together), ((A,), alone)):
+        run = started(*workers, microbatches=2, examples=10**6)
+        train(run, Speed(0.001, 0.0, seconds), rounds=10)
+        assert run.step.horizon - run.step.number == 2 + ahead
+
+
+@pytest.mark.parametrize(
+    ("workers", "example", "sizes"),
+    [
+        pytest.param((A,), 1e-6, [3500], id="a small model"),
+        pytest.param((A,), 8e-5, [2000, 1000, 500], id="a larger one"),
+        pytest.param((A,), 1e-3, [1000, 1000, 1000, 500], id="a large one"),
+        pytest.param((A, B), 1e-6, [1000, 1000, 1000, 500], id="two workers"),
+    ],
+)
+def test_lone_worker_gets_a_report_interval_of_validation_at_once(
+    workers: tuple[PeerId, ...], example: float, sizes: list[int]
+) -> None:
+    run = started(*workers, validation_examples=3500)
+    while run.phase is Phase.TRAIN:
+        train(run, FAST._replace(example=example))
+    assert run.evaluations.current is not None
+    assert [len(span) for span in run.evaluations.current.unassigned] == sizes
 
 
 @pytest.mark.parametrize("speed", [None, Speed(example=0.3)])

@@ -22,10 +22,12 @@ from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity
 from paramserver.scheduler.messages import (
     Ack,
+    AwaitDirective,
     AwaitSnapshot,
     AwaitStep,
     Leave,
     Report,
+    RequestCheckpoint,
     SnapshotAt,
     StepLoss,
     StepPlan,
@@ -36,7 +38,8 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.serving.long_poll import LongPolls
 from paramserver.scheduler.serving.service import SchedulerService
 from tests.harness.runs import A, B, plan_of, report, results_for, spec, start_run, waits_at
-from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
+from tests.harness.virtual_time import VirtualLoop, elapse, takes, virtual_loop
+from tests.harness.wire import in_virtual_time
 
 ME = Identity("cluster", "scheduler", 1)
 TIMEOUT = 10.0
@@ -218,3 +221,30 @@ async def test_long_poll_ignores_results_of_earlier_commands() -> None:
     waiting.deliver(A, "may pull for the step before", 6)
     waiting.deliver(A, "may pull", 7)
     assert await asked == "may pull"
+
+
+@in_virtual_time
+async def test_driver_hears_of_progress_rarely_and_of_news_at_once() -> None:
+    service = scheduler(spec(timeout=TIMEOUT, examples=10**6))
+    run, channel, loop = service.run, channel_to(service), virtual_loop()
+    start_run(run, A)
+    watching = asyncio.create_task(service.monitor_workers())
+
+    def step() -> Report:
+        return report(A, **waits_at(plan_of(run, A), run.step.number, run.step.number + 1))
+
+    async def expect(event: Any, *, at: float, directive_at: float) -> None:
+        loop.call_later(at, service.handle, event)
+        with takes(at_least=directive_at - 0.01, less_than=directive_at + 0.01):
+            await channel.request(AwaitDirective("run", run.revision), timeout=TIMEOUT)
+
+    await channel.request(AwaitDirective("run", -1), timeout=TIMEOUT)
+    await expect(step(), at=0.01, directive_at=0.1)
+    await elapse(2.0)
+    await expect(step(), at=0.1, directive_at=0.5)
+    await expect(step(), at=0.3, directive_at=0.3)
+    await expect(RequestCheckpoint("run"), at=0.1, directive_at=0.1)
+    await expect(step(), at=0.1, directive_at=0.5)  # while the checkpoint is being written
+    await expect(report(B), at=0.1, directive_at=0.1)
+    await cancel_and_wait(watching)
+    await channel.close()
