@@ -12,7 +12,9 @@ from unittest import mock
 import pytest
 
 from paramserver.errors import RunEnded
-from paramserver.scheduler.messages import SetWorkerEnabled
+from paramserver.rpc import Response
+from paramserver.scheduler.messages import Directive, SetWorkerEnabled
+from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate, simulate_scenario
 from tests.harness.simulation.script_scenario import ALWAYS, MID_EPOCH, ScriptScenario, script_spec
@@ -142,7 +144,7 @@ def test_disabled_worker_stays_a_replica_without_microbatches() -> None:
 
 @pytest.mark.parametrize("status", ["done", "stopped"])
 def test_run_ends_although_its_scheduler_is_lost_as_the_workers_exit(status: str) -> None:
-    script, attempts = ScriptRun._script, []
+    script, respond, attempts = ScriptRun._script, SchedulerService._once_committed, []
 
     async def kill_shard_on_exit(run: ScriptRun, replica: ScriptReplica) -> None:
         try:
@@ -153,7 +155,15 @@ def test_run_ends_although_its_scheduler_is_lost_as_the_workers_exit(status: str
                 run.crash("peer-0")
             raise
 
-    with mock.patch.object(ScriptRun, "_script", kill_shard_on_exit):
+    async def tell_driver_last(service: SchedulerService, message: object) -> Response:
+        if isinstance(message, Directive) and message.finished:
+            await asyncio.sleep(0.2)
+        return await respond(service, message)
+
+    with (
+        mock.patch.object(ScriptRun, "_script", kill_shard_on_exit),
+        mock.patch.object(SchedulerService, "_once_committed", tell_driver_last),
+    ):
         run = train(undisturbed, work=0.3, stops_after=1 if status == "stopped" else None)
     assert attempts == ["running"]  # the driver had not heard of the end
     assert run.events["stops"] == (status == "stopped")
