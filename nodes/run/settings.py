@@ -55,7 +55,7 @@ class CheckpointConfig(Section):
     """The `checkpoint` section. A final checkpoint is also written when the run ends.
 
     Attributes:
-        every: The interval between checkpoints, in seconds.
+        every: The interval between checkpoints, in seconds. Each may start half a second late.
         keep: The number of most recent checkpoints to retain. At least 2 are needed, so that
             the run can fall back if the newest is damaged.
         keep_versions: With `--follow`, the number of most recent versions to retain.

@@ -86,7 +86,7 @@ async def steady_state(run: Command, periods: Periods) -> float:
 
 
 def first_step(events: Sequence[Event]) -> float | None:
-    """Return the Unix time of a run's first step, up to 0.1 s late; None if it has taken none."""
+    """Return the Unix time of a run's first step, up to 0.5 s late; None if it has taken none."""
     steps = (e for e in events if e["kind"] in ("progress", "epoch") and e.get("step", 1))
     return next((event["time"] for event in steps), None)
 
