@@ -296,7 +296,7 @@ class Session(ABC, Generic[T]):
         """Stop gracefully: finish the current step, then save the model and a checkpoint."""
         echo("stopping gracefully; interrupt again to stop immediately")
         self._stop_requested = True
-        if self._driver is not None and self._driver.started:
+        if self._driver is not None and self._driver.may_have_trained:
             self._driver.stop(reason)
         elif self._task is not None:
             self._task.cancel()

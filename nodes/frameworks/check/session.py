@@ -132,7 +132,7 @@ class CheckSession:
             draw_status(f"{scenario.name}: copying files")
             self._workspace.reset()
             result = self._train(scenario, journal, resumes=False)
-            if scenario.fault == "stop" and result.status == "stopped":
+            if scenario.fault == "stop" and result.status == "stopped" and result.error is None:
                 result = self._train(scenario, journal, resumes=True)
         finally:
             draw_status("")

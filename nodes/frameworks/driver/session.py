@@ -316,7 +316,7 @@ class ScriptSession(Session[ScriptTask]):
                     service.check()
                 except ParamserverError as error:
                     failures[:] = failures or [error]
-                    if self._driver is not None and self._driver.started:
+                    if self._driver is not None and self._driver.may_have_trained:
                         self._driver.stop("the script has failed")
                     elif self._task is not None:
                         self._task.cancel()

@@ -174,6 +174,16 @@ class Driver:
         raise TryAgain(f"attempt {self._spec.attempt} of run {self._spec.name} has ended")
 
     @property
+    def may_have_trained(self) -> bool:
+        """True if the attempt may have steps to save, so that it needs `stop` rather than cancellation.
+
+        Workers do not wait for the driver, unless it has to load their weights. A script may thus
+        finish an epoch while the driver, whose first request came too early, has not `started` yet.
+        """
+        is_placed = self._peer.view.map.has_run(self._spec.name, self._spec.attempt)
+        return self.started or (is_placed and self._saver is not None and self._saver.has_loaded)
+
+    @property
     def stopping(self) -> bool:
         """True once `stop` has been called."""
         return self._stop_reason is not None
@@ -469,7 +479,7 @@ class Driver:
                 address = self._peer.runs.address(name)
                 if self._stop_reason is not None and not stop_sent:
                     await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
-                    stop_sent = True
+                    stop_sent = self.started  # until then, an earlier attempt may have replied
                 if (directive := await self._next_directive(address, revision)) is None:
                     continue
                 self._check_tenure()
@@ -629,7 +639,7 @@ class Driver:
         since = since if since is not None else now
         if self._behind_others() not in (None, STARVED):
             return now
-        self._unreachable |= self.started
+        self._unreachable |= self.may_have_trained if self.stopping else self.started
         elapsed = now - since
         if self._unreachable and not self._warned_unreachable and elapsed >= WARN_UNREACHABLE_AFTER:
             self._warned_unreachable = True

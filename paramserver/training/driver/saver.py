@@ -77,6 +77,9 @@ class RunSaver:
         peer: The driver's peer.
         output: The run's directory.
         solver: The run's batch optimizer, if it has one.
+
+    Attributes:
+        has_loaded: False while training waits for `restore` to load starting weights or a checkpoint.
     """
 
     def __init__(
@@ -91,6 +94,7 @@ class RunSaver:
         self._plan, self._spec, self._peer, self._output = plan, spec, peer, output
         self._log, self._solver = plan.log, solver
         self._resume, self._weights = plan.resume, plan.weights
+        self.has_loaded = plan.resume is None and plan.weights is None
         self._loop = asyncio.get_running_loop()
         self._blocking = partial(self._loop.run_in_executor, None)
         self._client = TableClient(run_router(peer, spec), peer.me)
@@ -118,12 +122,12 @@ class RunSaver:
         if self._weights is not None and initializing:
             await self._checkpointer.warm_start(self._weights, self._plan.rows, self._plan.state)
             self._weights = None
+        if self._resume is not None and initializing:
+            await self._checkpointer.restore(self._resume.checkpoint)
+        self.has_loaded = True
         if self._resume is None:
             return
-        checkpoint = self._resume.checkpoint
-        if initializing:
-            await self._checkpointer.restore(checkpoint)
-        await self._blocking(best_model.restore_best, checkpoint, self._output)
+        await self._blocking(best_model.restore_best, self._resume.checkpoint, self._output)
         self._resume = None
         self._saved_at = self._loop.time()
         (self._output / RESULT_FILE).unlink(missing_ok=True)
