@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from paramserver.config import Phase
 from paramserver.errors import NotReady, Rejected
-from paramserver.scheduler.machine import assignment
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table import assignment
 
 
 def set_batch_size(run: Run, size: int, now: float) -> None:

@@ -8,7 +8,7 @@ from typing import assert_never
 from paramserver.base import PeerId, stable_name
 from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, Rejected, ShardFull, TryAgain, UserError
-from paramserver.scheduler.machine import assignment, controls, follow, review, scripts
+from paramserver.scheduler.machine import controls, review
 from paramserver.scheduler.machine.events import (
     CutOff,
     Disconnected,
@@ -29,6 +29,8 @@ from paramserver.scheduler.machine.instructions import (
     StatusChanged,
 )
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.script import membership
+from paramserver.scheduler.machine.table import assignment, follow
 from paramserver.scheduler.messages import (
     Ack,
     BestModelSaved,
@@ -78,7 +80,7 @@ def handle(run: Run, event: Event, now: float) -> list[Instruction]:
     except ParamserverError as error:
         run.instructions.append(Reject(error))
     if run.spec.runs_script:
-        scripts.follow_workers(run, now)
+        membership.follow_workers(run, now)
     if run.needs_scheduling:
         run.needs_scheduling = False
         assignment.assign_tasks(run, tuple(run.idle), now)
@@ -185,7 +187,7 @@ def _tick(run: Run, now: float) -> None:
     if evaluations.pending_best is not None and now - evaluations.pending_since > run.spec.timeout:
         run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
     if run.spec.runs_script:
-        scripts.tick(run, now)
+        membership.tick(run, now)
     else:
         for peer, reason in run.workers.timed_out(now):
             run.evict(peer, reason, now)
@@ -319,7 +321,7 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     for number, examples, sums, weight in report.evaluated:
         run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
     if report.replica is not None:
-        scripts.record(run, worker, report.replica, now)
+        membership.record(run, worker, report.replica, now)
     if report.non_finite_error is not None:
         _record_non_finite(run, worker, report.non_finite_error, now)
     if report.full_shard is not None:
@@ -395,7 +397,7 @@ def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not started training")
     if run.spec.runs_script:
-        return scripts.snapshot(run, request.committed)
+        return membership.snapshot(run, request.committed)
     if run.in_bsp and not run.halted:
         return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
     run.step.record_committed(request.committed or 0)

@@ -8,8 +8,8 @@ from typing import cast
 from pydantic import BaseModel
 
 from paramserver.config import Phase
-from paramserver.scheduler.machine.assignment import stragglers
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.assignment import stragglers
 from paramserver.scheduler.messages import BestWeights, Directive
 from paramserver.scheduler.run_document import (
     CheckpointDocument,

@@ -1,7 +1,7 @@
 """The state of a training run and its phase transitions.
 
 `paramserver.scheduler.machine.handlers` applies events to this state, and
-`paramserver.scheduler.machine.assignment` chooses each worker's next task. A lost worker's
+`paramserver.scheduler.machine.table.assignment` chooses each worker's next task. A lost worker's
 microbatches are reassigned; pushes are identified by (step, microbatch), so duplicates are harmless.
 
 The scheduler never reads a clock: callers pass monotonic time in seconds as `now`.

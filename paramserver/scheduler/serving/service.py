@@ -61,7 +61,7 @@ from paramserver.scheduler.machine.instructions import (
 )
 from paramserver.scheduler.machine.report import build_directive, describe
 from paramserver.scheduler.machine.run import Run
-from paramserver.scheduler.machine.scripts import plan_state
+from paramserver.scheduler.machine.script.membership import plan_state
 from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,

@@ -8,10 +8,10 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.table import Combine, TableSpec
-from paramserver.scheduler.machine.assignment import reassign, stragglers
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.instructions import Assign
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.assignment import reassign, stragglers
 from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,

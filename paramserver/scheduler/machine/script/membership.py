@@ -13,8 +13,8 @@ from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.errors import TryAgain, UserError
 from paramserver.scheduler.dispatch.replicas import PATIENCE
-from paramserver.scheduler.machine import succession
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.script import succession
 from paramserver.scheduler.messages import (
     PlanState,
     ReplicaPlan,
