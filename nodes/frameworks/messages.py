@@ -1,7 +1,6 @@
 """The requests that a script's workers send to their driver, and the replies.
 
-They have the message kinds 244 to 247 and 251 to 254. The requests for the project's files are in
-`nodes.frameworks.project.messages`.
+The requests for the project's files are in `nodes.frameworks.project.messages`.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ class ScriptEnd(NamedTuple):
     traceback: Annotated[str, Field(max_length=MAX_TRACEBACK_CHARS)] = ""
 
 
-@message(247)
+@message(7000)
 class ScriptSetup:
     """Reply to `FindScriptRun`: what a worker must know before it starts the script.
 
@@ -78,7 +77,7 @@ class ScriptSetup:
     states: Text
 
 
-@message(246)
+@message(7001)
 class FindScriptRun(RequestMessage[ScriptSetup]):
     """Ask a driver for the `ScriptSetup` that a worker needs before it starts its script.
 
@@ -88,7 +87,7 @@ class FindScriptRun(RequestMessage[ScriptSetup]):
     run: Name | None
 
 
-@message(245)
+@message(7002)
 class ScriptDirective:
     """The driver's reply to `ReportScript`.
 
@@ -103,7 +102,7 @@ class ScriptDirective:
     grants_main: bool | None = None
 
 
-@message(244)
+@message(7003)
 class ReportScript(RequestMessage[ScriptDirective]):
     """A worker's periodic report to its driver, with its script's output and progress.
 
@@ -140,7 +139,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     claims_main: bool = False
 
 
-@message(251)
+@message(7004)
 class StatePiece:
     """The reply to each request about a state file. After `FetchState`, the body is the piece.
 
@@ -159,7 +158,7 @@ class StatePiece:
     checksum: int = 0
 
 
-@message(252)
+@message(7005)
 class PutState(RequestMessage[StatePiece]):
     """Write the body, whose XXH3 hash is ``checksum``, at byte ``offset`` of the driver's ``file``."""
 
@@ -168,7 +167,7 @@ class PutState(RequestMessage[StatePiece]):
     checksum: int
 
 
-@message(253)
+@message(7006)
 class PublishState(RequestMessage[StatePiece]):
     """Tell the driver that the state ``file`` is completely written, and has ``size`` bytes.
 
@@ -184,7 +183,7 @@ class PublishState(RequestMessage[StatePiece]):
     outcome: Outcome | None
 
 
-@message(254)
+@message(7007)
 class FetchState(RequestMessage[StatePiece]):
     """Ask the driver for ``count`` bytes of a state file, starting at ``offset``.
 

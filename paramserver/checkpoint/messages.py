@@ -1,4 +1,4 @@
-"""Messages that checkpoint and restore tables and runs. Kinds 224 to 239, and 248 and 249."""
+"""Messages that checkpoint and restore tables and runs."""
 
 from __future__ import annotations
 
@@ -90,12 +90,12 @@ class StoragePath(NamedTuple):
     prefix: Annotated[str, Field(max_length=1000)]
 
 
-@message(225)
+@message(4000)
 class Acknowledged:
     """The reply to a request that returns nothing."""
 
 
-@message(239)
+@message(4001)
 class ReserveBuffers(RequestMessage[SlicesLeft]):
     """Make a primary prepare the memory that updates will need while its slices are pinned.
 
@@ -105,7 +105,7 @@ class ReserveBuffers(RequestMessage[SlicesLeft]):
     table: str
 
 
-@message(228)
+@message(4002)
 class PinSlicesReply:
     """The reply to `PinSlices`, with the update count and the BSP step of each slice.
 
@@ -115,7 +115,7 @@ class PinSlicesReply:
     versions: list[tuple[Count, Count]]
 
 
-@message(227)
+@message(4003)
 class PinSlices(RequestMessage[PinSlicesReply]):
     """Make a primary keep its slices' current versions, and the next few, for a checkpoint.
 
@@ -142,7 +142,7 @@ class PinSlices(RequestMessage[PinSlicesReply]):
     open_step: Count | None = None
 
 
-@message(230)
+@message(4004)
 class TransferStatus:
     """The reply to `WriteSlices` and to `LoadSlices`.
 
@@ -155,7 +155,7 @@ class TransferStatus:
     pending: list[PendingFile]
 
 
-@message(229)
+@message(4005)
 class WriteSlices(RequestMessage[TransferStatus]):
     """Make a primary store its pinned slices. Repeat the request to keep waiting.
 
@@ -192,7 +192,7 @@ class LastCheckpoint(NamedTuple):
     primaries: list[PeerId]
 
 
-@message(231)
+@message(4006)
 class EndCheckpoint(RequestMessage[Acknowledged]):
     """Ask a shard to release the versions and buffers that it keeps for a checkpoint.
 
@@ -204,7 +204,7 @@ class EndCheckpoint(RequestMessage[Acknowledged]):
     last: LastCheckpoint | None = None
 
 
-@message(232)
+@message(4007)
 class ReportCheckpoints(RequestMessage[Acknowledged]):
     """Tell the leader when durable tables were last checkpointed, for recording in the cluster map.
 
@@ -241,7 +241,7 @@ class Holder(NamedTuple):
         return Member(name=self.name, incarnation=self.incarnation, address=self.address)
 
 
-@message(234)
+@message(4008)
 class ListStoredTablesReply:
     """Reply to `ListStoredTables`.
 
@@ -258,19 +258,19 @@ class ListStoredTablesReply:
     holders: list[Holder]
 
 
-@message(233)
+@message(4009)
 class ListStoredTables(RequestMessage[ListStoredTablesReply]):
     """Ask a shard which tables the storage holds. The leader itself may have no access to it."""
 
 
-@message(235)
+@message(4010)
 class DropStoredTable(RequestMessage[Acknowledged]):
     """Ask a shard to delete a table's checkpoints."""
 
     folder: Folder
 
 
-@message(248)
+@message(4011)
 class RelayFile(RequestMessage[Acknowledged]):
     """Move a pending file between a shard and the run's driver.
 
@@ -282,7 +282,7 @@ class RelayFile(RequestMessage[Acknowledged]):
     file: PendingFile
 
 
-@message(249)
+@message(4012)
 class LoadSlices(RequestMessage[TransferStatus]):
     """Ask a primary to load a run's ``slices`` from the checkpoint files in ``stored``.
 

@@ -1,4 +1,4 @@
-"""Messages that any peer serves: cluster map, tables, health, probes, draining. Kinds 128 to 159."""
+"""Messages that any peer serves: cluster map, tables, health, probes, draining."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ class MapVersion(NamedTuple):
     revision: int = 0
 
 
-@message(129)
+@message(1000)
 class GetMapReply:
     """Reply to `GetMap`: a serialized `ClusterMap`, or None if there is no newer map."""
 
     document: dict[str, object] | None
 
 
-@message(128)
+@message(1001)
 class GetMap(RequestMessage[GetMapReply]):
     """Ask a peer for its cluster map, waiting up to ``wait`` seconds for one newer than ``after``.
 
@@ -42,26 +42,26 @@ class GetMap(RequestMessage[GetMapReply]):
     wait: Seconds
 
 
-@message(139)
+@message(1002)
 class OfferMapReply:
     """Reply to `OfferMap`, once the peer has that map or a newer one."""
 
 
-@message(138)
+@message(1003)
 class OfferMap(RequestMessage[OfferMapReply]):
     """Send a shard a serialized `ClusterMap` directly, in case the coordinator cannot deliver it."""
 
     document: dict[str, object]
 
 
-@message(131)
+@message(1004)
 class TablesChanged:
     """Reply to `CreateTable` and `DropTable`: the version of a map that includes the change."""
 
     version: MapVersion
 
 
-@message(130)
+@message(1005)
 class CreateTable(RequestMessage[TablesChanged]):
     """Create a table. Any peer forwards this request to the leader.
 
@@ -185,7 +185,7 @@ class PeerHealth(NamedTuple):
     transfers: tuple[TransferAverages, ...] = ()
 
 
-@message(151)
+@message(1006)
 class GetHealthReply:
     """Reply to `GetHealth`.
 
@@ -201,12 +201,12 @@ class GetHealthReply:
     rows: dict[str, ShardRows]
 
 
-@message(150)
+@message(1007)
 class GetHealth(RequestMessage[GetHealthReply]):
     """Ask any peer for the cluster's problems, and for the sizes of its sparse tables."""
 
 
-@message(133)
+@message(1008)
 class ProbeReply:
     """Reply to `Probe`: the responding peer's identity, cluster map and health.
 
@@ -223,12 +223,12 @@ class ProbeReply:
     health: PeerHealth
 
 
-@message(132)
+@message(1009)
 class Probe(RequestMessage[ProbeReply]):
     """Check that a peer is alive."""
 
 
-@message(134)
+@message(1010)
 class DropTable(RequestMessage[TablesChanged]):
     """Drop a table. Any peer forwards this request to the leader.
 
@@ -242,7 +242,7 @@ class DropTable(RequestMessage[TablesChanged]):
     changed: MapVersion = MapVersion()
 
 
-@message(137)
+@message(1011)
 class DrainStatus:
     """Reply to `DrainPeer`: the slices and the work that the peer has not handed over yet.
 
@@ -262,7 +262,7 @@ class DrainStatus:
     hosts_coordinator: bool
 
 
-@message(136)
+@message(1012)
 class DrainPeer(RequestMessage[DrainStatus]):
     """Ask a peer to give up its slices and its work, so that it can leave the cluster.
 
@@ -296,7 +296,7 @@ class StoredTable(NamedTuple):
     spec: dict[str, object]
 
 
-@message(236)
+@message(1013)
 class AwaitRestore(RequestMessage[TablesChanged]):
     """Ask any peer whether the durable tables have been restored from ``cluster.storage``.
 

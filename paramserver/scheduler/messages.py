@@ -1,7 +1,5 @@
 """Messages between a run's scheduler and its workers, driver and operators.
 
-They have the kinds 87, 93 to 127, 188 and 189.
-
 In requests, `run` is the run's name, and `worker` and `incarnation` identify the sender. Example
 positions index the epoch's permutation, and ranges are half-open.
 """
@@ -34,7 +32,7 @@ Weight = Annotated[float, Field(ge=0, le=MAX_WEIGHT)]
 """The amount that metrics are summed over and later divided by, such as a number of tokens."""
 
 
-@message(98)
+@message(3000)
 class Ack:
     """The request was committed. In reply to a request for work, it means "none yet, poll again".
 
@@ -45,7 +43,7 @@ class Ack:
     revoked: bool = False
 
 
-@message(99)
+@message(3001)
 class InitWeights:
     """Task: create the initial weights from `seed` and upload them to the shards."""
 
@@ -62,7 +60,7 @@ class AssignedWindow(NamedTuple):
     ranges: list[tuple[int, int]]
 
 
-@message(100)
+@message(3002)
 class StepPlan:
     """BSP task: a worker's microbatches in all open steps. It replaces the previous plan.
 
@@ -79,7 +77,7 @@ class StepPlan:
     report_interval: float
 
 
-@message(126)
+@message(3003)
 class Calibrate:
     """A BSP task that measures a worker's speed.
 
@@ -90,7 +88,7 @@ class Calibrate:
     window: Window
 
 
-@message(101)
+@message(3004)
 class TrainRange:
     """SSP or ASP task: train on positions `[start, stop)` of an epoch.
 
@@ -109,7 +107,7 @@ class TrainRange:
     learning_rate: float | None = None
 
 
-@message(102)
+@message(3005)
 class Evaluate:
     """Task: evaluate examples `[start, stop)` of a split, which are one or more `evaluation_ranges`.
 
@@ -130,7 +128,7 @@ class Evaluate:
     data: str | None = None
 
 
-@message(103)
+@message(3006)
 class Finished:
     """The run has ended, with `status` "done", "stopped" or "failed"."""
 
@@ -150,7 +148,7 @@ class AssignedRange(NamedTuple):
     stop: int
 
 
-@message(79)
+@message(3007)
 class SyncState:
     """Reply to the report of a worker that trains with DiLoCo.
 
@@ -420,7 +418,7 @@ class ReplicaProgress(NamedTuple):
     restart_obstacle: str | None = None
 
 
-@message(87)
+@message(3008)
 class CheckIn:
     """What a script's worker tells the others in each collective, through a reducer.
 
@@ -435,7 +433,7 @@ class CheckIn:
     plan: ReplicaPlan | None = None
 
 
-@message(93)
+@message(3009)
 class PlanState:
     """Reply to `AwaitPlan`: the plan of a script's run, and any request to save or stop.
 
@@ -469,7 +467,7 @@ class PlanState:
         return [generation, self.checkpoint, *map(int, flags)]
 
 
-@message(94)
+@message(3010)
 class AwaitPlan(RequestMessage[PlanState]):
     """Ask the scheduler for a script's current plan, and for any request to save or stop.
 
@@ -483,7 +481,7 @@ class AwaitPlan(RequestMessage[PlanState]):
     known: list[int]
 
 
-@message(96)
+@message(3011)
 class Report(RequestMessage[Ack | SyncState | Work]):
     """A worker's results since its previous report, optionally with a request for work.
 
@@ -548,7 +546,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     replica: ReplicaProgress | None = None
 
 
-@message(97)
+@message(3012)
 class Heartbeat(RequestMessage[Ack]):
     """Shows that a worker is alive, also while it computes or prepares.
 
@@ -564,7 +562,7 @@ class Heartbeat(RequestMessage[Ack]):
     transferring: bool = False
 
 
-@message(105)
+@message(3013)
 class PullPermit:
     """Reply to `RequestPull`.
 
@@ -579,7 +577,7 @@ class PullPermit:
     chain_version: int = 0
 
 
-@message(104)
+@message(3014)
 class RequestPull(RequestMessage[PullPermit]):
     """Wait until the SSP staleness bound permits a worker to pull for `step`."""
 
@@ -589,7 +587,7 @@ class RequestPull(RequestMessage[PullPermit]):
     step: int
 
 
-@message(107)
+@message(3015)
 class RunStatus:
     """Reply to `WatchRun`: the run's status document and its change counter `revision`."""
 
@@ -599,7 +597,7 @@ class RunStatus:
     """True if the driver has not polled the scheduler for the run's ``recovery_timeout``."""
 
 
-@message(106)
+@message(3016)
 class WatchRun(RequestMessage[RunStatus]):
     """Long-poll a run's status until its `revision` exceeds `after` or the poll times out."""
 
@@ -621,7 +619,7 @@ class BestWeights(NamedTuple):
     validation: Validation
 
 
-@message(122)
+@message(3017)
 class Directive:
     """Reply to `AwaitDirective`: the actions that a run needs from its driver.
 
@@ -650,7 +648,7 @@ class Directive:
     lost: bool = False
 
 
-@message(121)
+@message(3018)
 class AwaitDirective(RequestMessage[Directive]):
     """Long-poll for the scheduler's instructions to the driver, until `revision` exceeds `after`."""
 
@@ -658,7 +656,7 @@ class AwaitDirective(RequestMessage[Directive]):
     after: int
 
 
-@message(108)
+@message(3019)
 class StopRun(RequestMessage[Ack]):
     """Stop a run gracefully: assign no new work and let work in progress finish."""
 
@@ -666,7 +664,7 @@ class StopRun(RequestMessage[Ack]):
     reason: str
 
 
-@message(110)
+@message(3020)
 class SnapshotAt:
     """Reply to `TakeSnapshot` and `AwaitSnapshot`: the scheduler's state for a checkpoint.
 
@@ -687,7 +685,7 @@ class SnapshotAt:
     chain_version: int = 0
 
 
-@message(124)
+@message(3021)
 class StepLoss:
     """Reply to `AwaitStep`.
 
@@ -703,7 +701,7 @@ class StepLoss:
     stopping: bool
 
 
-@message(123)
+@message(3022)
 class AwaitStep(RequestMessage[StepLoss]):
     """Ask for the loss of `step`, which a solver such as L-BFGS needs to choose the next weights.
 
@@ -714,7 +712,7 @@ class AwaitStep(RequestMessage[StepLoss]):
     step: int
 
 
-@message(125)
+@message(3023)
 class SolverStepDone(RequestMessage[Ack]):
     """The driver's solver has set the weights for `step`.
 
@@ -729,7 +727,7 @@ class SolverStepDone(RequestMessage[Ack]):
     finished: bool
 
 
-@message(109)
+@message(3024)
 class TakeSnapshot(RequestMessage[SnapshotAt]):
     """Request the scheduler's state for a checkpoint.
 
@@ -745,7 +743,7 @@ class TakeSnapshot(RequestMessage[SnapshotAt]):
     committed: int | None = None
 
 
-@message(111)
+@message(3025)
 class AwaitSnapshot(RequestMessage[SnapshotAt]):
     """Wait for the snapshot of the run's state at `step`, which `TakeSnapshot` has requested."""
 
@@ -753,7 +751,7 @@ class AwaitSnapshot(RequestMessage[SnapshotAt]):
     step: int
 
 
-@message(112)
+@message(3026)
 class ResumeRun(RequestMessage[Ack]):
     """Resume a run from checkpoint `state`; the shards hold weights with `updates` updates."""
 
@@ -762,21 +760,21 @@ class ResumeRun(RequestMessage[Ack]):
     updates: int
 
 
-@message(114)
+@message(3027)
 class CheckpointRequested:
     """Reply to `RequestCheckpoint`: any checkpoint numbered `number` or higher satisfies it."""
 
     number: int
 
 
-@message(113)
+@message(3028)
 class RequestCheckpoint(RequestMessage[CheckpointRequested]):
     """Ask the scheduler to have the run's driver write a checkpoint."""
 
     run: str
 
 
-@message(115)
+@message(3029)
 class CheckpointDone(RequestMessage[Ack]):
     """The driver wrote checkpoint `number` to `directory`, or failed with `error`."""
 
@@ -786,7 +784,7 @@ class CheckpointDone(RequestMessage[Ack]):
     error: str | None
 
 
-@message(116)
+@message(3030)
 class SetBatchSize(RequestMessage[Ack]):
     """Change a run's batch size, starting with the next window (BSP) or assignment (SSP, ASP)."""
 
@@ -794,7 +792,7 @@ class SetBatchSize(RequestMessage[Ack]):
     batch_size: int
 
 
-@message(127)
+@message(3031)
 class SetLearningRate(RequestMessage[Ack]):
     """Replace a run's schedule with a constant rate, starting with the next window or assignment."""
 
@@ -802,7 +800,7 @@ class SetLearningRate(RequestMessage[Ack]):
     learning_rate: RateValue
 
 
-@message(95)
+@message(3032)
 class SetWorkerEnabled(RequestMessage[Ack]):
     """Stop or resume giving work to every incarnation of the worker called `name`."""
 
@@ -811,7 +809,7 @@ class SetWorkerEnabled(RequestMessage[Ack]):
     enabled: bool
 
 
-@message(117)
+@message(3033)
 class Leave(RequestMessage[Ack]):
     """A worker shuts down gracefully: it has reported all results and accepts no more work."""
 
@@ -820,7 +818,7 @@ class Leave(RequestMessage[Ack]):
     incarnation: int
 
 
-@message(118)
+@message(3034)
 class BestModelSaved(RequestMessage[Ack]):
     """The driver has saved the best weights, found by validation pass `pass_id`.
 
@@ -833,7 +831,7 @@ class BestModelSaved(RequestMessage[Ack]):
     in_progress: bool = False
 
 
-@message(120)
+@message(3035)
 class EvalStatsChunk:
     """Reply to `FetchEvalStats`: the next `chunk` of the statistics, and their total `size`.
 
@@ -844,7 +842,7 @@ class EvalStatsChunk:
     chunk: bytes
 
 
-@message(119)
+@message(3036)
 class FetchEvalStats(RequestMessage[EvalStatsChunk]):
     """Fetch the evaluation statistics of the test range at `start`, from byte `offset`."""
 
@@ -861,7 +859,7 @@ class DataFile(NamedTuple):
     examples: Annotated[int, Field(gt=0, le=MAX_EXAMPLES)]
 
 
-@message(188)
+@message(3037)
 class LearnFile(RequestMessage[Ack]):
     """Ask the scheduler of a follow run to score `file` and then train on it.
 
@@ -887,7 +885,7 @@ class VersionDone(NamedTuple):
     directory: str
 
 
-@message(189)
+@message(3038)
 class FeedStatus(RequestMessage[Ack]):
     """Tell a follow run's scheduler the newest version, the quarantined files and any I/O error.
 

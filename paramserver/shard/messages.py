@@ -103,7 +103,7 @@ class Subtree(NamedTuple):
     rows: RowCounts = ()
 
 
-@message(65)
+@message(2000)
 class InitializeReply:
     """Reply to `Initialize`: the number of slices that the request initialized.
 
@@ -113,7 +113,7 @@ class InitializeReply:
     initialized: int
 
 
-@message(64)
+@message(2001)
 class Initialize(RequestMessage[InitializeReply]):
     """Set the initial weights of slices that have none. Body: the weights."""
 
@@ -121,7 +121,7 @@ class Initialize(RequestMessage[InitializeReply]):
     slices: list[SliceRef]
 
 
-@message(67)
+@message(2002)
 class PullReply:
     """Reply to `Pull`: the version of each slice. Body: the weights.
 
@@ -138,7 +138,7 @@ class PullReply:
     reason: str = ""
 
 
-@message(66)
+@message(2003)
 class Pull(RequestMessage[PullReply]):
     """Request the weights of slices. In BSP, ``step`` selects the weights at the start of that step.
 
@@ -155,14 +155,14 @@ class Pull(RequestMessage[PullReply]):
     shadows: tuple[int, ...] = ()
 
 
-@message(78)
+@message(2004)
 class PullRowsReply:
     """Reply to `PullRows`: the version of each slice. Body: the weights of each sparse table."""
 
     versions: list[SliceVersion]
 
 
-@message(77)
+@message(2005)
 class PullRows(RequestMessage[PullRowsReply]):
     """Request rows of sparse tables. Body: the keys for each sparse table, in ascending order.
 
@@ -184,14 +184,14 @@ class PullRows(RequestMessage[PullRowsReply]):
     in_step: bool = False
 
 
-@message(85)
+@message(2006)
 class HeldSteps:
     """Reply to `HoldStep`: the step that each slice holds for the reader. Empty for `ReleaseStep`."""
 
     steps: list[Count]
 
 
-@message(84)
+@message(2007)
 class HoldStep(RequestMessage[HeldSteps]):
     """Keep the weights and rows of a BSP step readable for ``seconds``; see `paramserver.shard.holds`.
 
@@ -207,7 +207,7 @@ class HoldStep(RequestMessage[HeldSteps]):
     seconds: Annotated[Seconds, Field(le=MAX_HOLD_SECONDS)]
 
 
-@message(86)
+@message(2008)
 class ReleaseStep(RequestMessage[HeldSteps]):
     """Tell a shard that the pull ``reader`` no longer needs the step that `HoldStep` has kept."""
 
@@ -219,7 +219,7 @@ def max_listed_rows(spec: RowsSpec) -> int:
     return min(MAX_PULL_BYTES // 2 // (KEY_BYTES + 4 * spec.width), MAX_LISTED_ROWS)
 
 
-@message(83)
+@message(2009)
 class ListedRows:
     """Reply to `ListRows`. Body: a block of ``count`` keys and weights, padded to the ``limit``.
 
@@ -234,7 +234,7 @@ class ListedRows:
     stored: Count
 
 
-@message(82)
+@message(2010)
 class ListRows(RequestMessage[ListedRows]):
     """Request up to ``limit`` rows of one slice, by ascending key from ``start`` on.
 
@@ -250,7 +250,7 @@ class ListRows(RequestMessage[ListedRows]):
     limit: Annotated[int, Field(gt=0, le=MAX_LISTED_ROWS)]
 
 
-@message(71)
+@message(2011)
 class PushReply:
     """Reply to `Push`.
 
@@ -269,7 +269,7 @@ class PushReply:
     ticket: int = 0
 
 
-@message(68)
+@message(2012)
 class Push(RequestMessage[PushReply]):
     """Push an SSP or ASP update, identified by (worker, incarnation, sequence). Body: the gradient.
 
@@ -301,7 +301,7 @@ class Push(RequestMessage[PushReply]):
     sets_rows: bool = False
 
 
-@message(76)
+@message(2013)
 class JoinRound(RequestMessage[PushReply]):
     """Add a worker's change of the weights to the open DiLoCo round of slices. Body: the change.
 
@@ -320,7 +320,7 @@ class JoinRound(RequestMessage[PushReply]):
     encoded: bool = False
 
 
-@message(203)
+@message(2014)
 class AwaitRound(RequestMessage[PushReply]):
     """Wait until a change that a worker has sent with `JoinRound` is applied and committed.
 
@@ -336,7 +336,7 @@ class AwaitRound(RequestMessage[PushReply]):
     rules: RoundRules
 
 
-@message(70)
+@message(2015)
 class PushSumsReply:
     """Reply to `PushSums`. Body: the next step's weights, if requested and the step has closed.
 
@@ -359,7 +359,7 @@ class PushSumsReply:
     squares: list[Magnitude | None]
 
 
-@message(69)
+@message(2016)
 class PushSums(RequestMessage[PushSumsReply]):
     """Push partial sums of a BSP step, and wait for the step to close.
 
@@ -411,14 +411,14 @@ class PushSums(RequestMessage[PushSumsReply]):
     bound: Magnitude | None = None
 
 
-@message(75)
+@message(2017)
 class StageSumsReply:
     """Reply to `StageSums`: ``stored`` is False if the shard had no room for the body."""
 
     stored: bool
 
 
-@message(74)
+@message(2018)
 class StageSums(RequestMessage[StageSumsReply]):
     """Send one slice's gradient sums to a replica ahead of the `PushSums` that makes them count.
 
@@ -436,7 +436,7 @@ class StageSums(RequestMessage[StageSumsReply]):
     token: Count
 
 
-@message(141)
+@message(2019)
 class ClaimReply:
     """Reply to `ClaimTable`: the token of the table's writer, and the number of its next version."""
 
@@ -444,7 +444,7 @@ class ClaimReply:
     next_version: Count
 
 
-@message(140)
+@message(2020)
 class ClaimTable(RequestMessage[ClaimReply]):
     """Make the sender the only writer of a versioned table, and fence the earlier writers.
 
@@ -462,14 +462,14 @@ class ClaimTable(RequestMessage[ClaimReply]):
     if_empty: bool
 
 
-@message(143)
+@message(2021)
 class VersionReply:
     """Reply to `WriteVersion` and `AwaitVersion`: a version's number, or None if there is none yet."""
 
     version: Count | None
 
 
-@message(142)
+@message(2022)
 class WriteVersion(RequestMessage[VersionReply]):
     """Write a version to slices of a versioned table, and wait for their backups. Body: the weights."""
 
@@ -479,7 +479,7 @@ class WriteVersion(RequestMessage[VersionReply]):
     version: Count
 
 
-@message(144)
+@message(2023)
 class AwaitVersion(RequestMessage[VersionReply]):
     """Ask for the number of a versioned table's newest published version, before pulling it.
 
@@ -493,7 +493,7 @@ class AwaitVersion(RequestMessage[VersionReply]):
     wait: Seconds
 
 
-@message(145)
+@message(2024)
 class PullVersion(RequestMessage[PullReply]):
     """Request the weights of a version that the client knows to be published.
 
@@ -505,14 +505,14 @@ class PullVersion(RequestMessage[PullReply]):
     version: Count
 
 
-@message(73)
+@message(2025)
 class EvictReply:
     """Reply to `Evict`: the highest push sequence number accepted from the worker, or -1."""
 
     highest: int
 
 
-@message(72)
+@message(2026)
 class Evict(RequestMessage[EvictReply]):
     """Permanently reject a worker incarnation's pushes to one table. Sent by the scheduler.
 
@@ -526,7 +526,7 @@ class Evict(RequestMessage[EvictReply]):
     slices: list[SliceRef]
 
 
-@message(226)
+@message(2027)
 class CheckpointStatus:
     """Reply to `CheckpointTable`: ``done`` is True once the checkpoint is durable.
 
@@ -538,7 +538,7 @@ class CheckpointStatus:
     ticket: tuple[int, int]
 
 
-@message(224)
+@message(2028)
 class CheckpointTable(RequestMessage[CheckpointStatus]):
     """Ask the primary of a table's first slice for a checkpoint that starts after this request.
 
@@ -555,7 +555,7 @@ class CheckpointTable(RequestMessage[CheckpointStatus]):
     leaving: PeerId | None = None
 
 
-@message(238)
+@message(2029)
 class SlicesLeft:
     """The number of slices that a primary has not finished preparing or loading.
 
@@ -567,7 +567,7 @@ class SlicesLeft:
     progress: Count = 0
 
 
-@message(237)
+@message(2030)
 class CountUnloaded(RequestMessage[SlicesLeft]):
     """Ask a primary how many of these slices it still has to load from a checkpoint."""
 

@@ -120,7 +120,7 @@ async def until(condition: Callable[[], bool], seconds: float = SECONDS) -> None
 # Messages
 
 
-@message(241)
+@message(60001)
 class Reply:
     """The reply to `Query`."""
 
@@ -128,14 +128,14 @@ class Reply:
     size: int = 0
 
 
-@message(240)
+@message(60000)
 class Query(RequestMessage[Reply]):
     """A request message for tests."""
 
     word: str
 
 
-@message(242)
+@message(60002)
 class Unregistered:
     """A message without a handler."""
 

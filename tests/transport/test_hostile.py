@@ -166,10 +166,10 @@ async def test_a_connected_peer_outlives_the_timeout_of_the_handshake() -> None:
 
 PROTOCOL_VIOLATIONS = {
     "garbage": b"\xff" * 100,
-    "too large": Header(240, 0, 1, 0, 10, 2**40, 0).serialize(),
+    "too large": Header(60000, 0, 1, 0, 10, 2**40, 0).serialize(),
     "damaged": frame(Query("x"), 1, Flags.CHECKED_BODY, b"body", damage=1),
     "an unknown flag": (lambda plain: plain + struct.pack("<I", zlib.crc32(plain)))(
-        Header(240, 128, 1, 0, 10, 0, 0).serialize()[:36]
+        Header(60000, 128, 1, 0, 10, 0, 0).serialize()[:36]
     ),
     "hello again": HELLO,
     "no request": frame(Query("x")),

@@ -1,4 +1,4 @@
-"""The requests about a project's files that workers send to their driver. Kinds 166 to 170."""
+"""The requests about a project's files that workers send to their driver."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Term(NamedTuple):
     generation: Count
 
 
-@message(167)
+@message(7500)
 class FileList:
     """Reply to `ListProject`: the size of the requested list, and the blobs to download for it.
 
@@ -39,7 +39,7 @@ class FileList:
     pending: bool = False
 
 
-@message(166)
+@message(7501)
 class ListProject(RequestMessage[FileList]):
     """Ask the driver which files a worker must download into its working copy.
 
@@ -51,7 +51,7 @@ class ListProject(RequestMessage[FileList]):
     term: Term | None = None
 
 
-@message(170)
+@message(7502)
 class FileReceipt:
     """The driver's reply to `ReturnFiles` and `PutBatch`, with which a worker uploads its files.
 
@@ -66,7 +66,7 @@ class FileReceipt:
     pending: bool = False
 
 
-@message(168)
+@message(7503)
 class ReturnFiles(RequestMessage[FileReceipt]):
     """Ask the driver to write the main worker's `FileChanges`, in the body, to the user's project.
 
@@ -78,7 +78,7 @@ class ReturnFiles(RequestMessage[FileReceipt]):
     stage: Stage
 
 
-@message(169)
+@message(7504)
 class PutBatch(RequestMessage[FileReceipt]):
     """Upload the blobs in the body. A request without blobs is a heartbeat."""
 

@@ -1,4 +1,4 @@
-"""Messages with which ``paramserver doctor`` and ``plan`` test a cluster. Kinds 160 to 165."""
+"""Messages with which ``paramserver doctor`` and ``plan`` test a cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from paramserver.rpc import Fingerprints, RequestMessage, message
 MAX_REPLY_BYTES = 16 << 20
 
 
-@message(161)
+@message(6000)
 class BytesReply:
     """Reply to `BytesRequest`; the body carries the payload.
 
@@ -22,14 +22,14 @@ class BytesReply:
     replicas: Annotated[int, Field(gt=0)] = 1
 
 
-@message(160)
+@message(6001)
 class BytesRequest(RequestMessage[BytesReply]):
     """Request a reply body of ``size`` bytes. The request's own body is discarded."""
 
     size: Annotated[int, Field(ge=0)]
 
 
-@message(163)
+@message(6002)
 class DialBackReply:
     """Reply to `DialBack`.
 
@@ -46,7 +46,7 @@ class DialBackReply:
     resolves: Literal["same", "other", "nothing"]
 
 
-@message(162)
+@message(6003)
 class DialBack(RequestMessage[DialBackReply]):
     """Ask a peer to connect to ``port`` at the IP address that this request comes from.
 
@@ -57,7 +57,7 @@ class DialBack(RequestMessage[DialBackReply]):
     host: Annotated[str, Field(max_length=255)]
 
 
-@message(165)
+@message(6004)
 class GetFingerprintsReply:
     """Reply to `GetFingerprints`.
 
@@ -72,6 +72,6 @@ class GetFingerprintsReply:
     problem: str
 
 
-@message(164)
+@message(6005)
 class GetFingerprints(RequestMessage[GetFingerprintsReply]):
     """Ask a peer which secrets it and the processes that are connected to it hold."""

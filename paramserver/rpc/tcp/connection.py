@@ -80,7 +80,7 @@ from paramserver.rpc.wire.messages import (
     Reauthenticate,
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
-from paramserver.rpc.wire.registry import RequestMessage, decode, is_known_kind
+from paramserver.rpc.wire.registry import TRANSPORT_KINDS, RequestMessage, decode, is_known_kind
 from paramserver_kernels.operating_system import HAS_MEMFD
 
 A = TypeVar("A")
@@ -95,8 +95,6 @@ FLUSH_TIMEOUT = 0.25
 """Seconds to wait for the body of a canceled request to be sent before aborting the connection."""
 EXPIRY_CHECK_INTERVAL = 1.0
 """Seconds between checks of a credential's expiry. A single timer would miss a step of the clock."""
-TRANSPORT_KINDS = 16
-"""Message kinds below this number are transport-level messages."""
 
 _NONE = int(Flags.NONE)
 _REPLY = int(Flags.REPLY)
@@ -399,7 +397,9 @@ class Connection(FrameStream):
         elif header.flags & _REPLY:
             self._pending.receive(frame, self.remote.name)
         elif header.request == 0:
-            is_from_newer_release = header.kind < TRANSPORT_KINDS and not is_known_kind(header.kind)
+            is_from_newer_release = header.kind in TRANSPORT_KINDS and not is_known_kind(
+                header.kind
+            )
             if not is_from_newer_release or header.body:
                 self._handle_transport_message(_decode_transport_message(frame))
         elif self._incoming is None:
@@ -573,6 +573,6 @@ def _decode_transport_message(frame: Frame) -> object:
 
     Raises `BadMessage` if the frame holds anything but a transport-level message.
     """
-    if frame.header.kind >= TRANSPORT_KINDS:
+    if frame.header.kind not in TRANSPORT_KINDS:
         raise BadMessage(f"unexpected message kind {frame.header.kind} outside a request")
     return decode(frame.header.kind, frame.meta)

@@ -1,6 +1,6 @@
 """Frame layout: a fixed header, small msgpack metadata (``meta``), then a raw body.
 
-The header is 40 bytes, little-endian: magic ``PS``, frame version u8, three zero bytes, kind u8,
+The header is 40 bytes, little-endian: magic ``PS``, frame version u8, two zero bytes, kind u16,
 flags u8, request u32, attempt u32, metadata length u32, body length u64, checksum u64, and the
 CRC-32 of the preceding 36 bytes. The checksum is the xxh3-64 of the metadata, followed by the body
 if the flag ``CHECKED_BODY`` is set. The first three bytes have the same layout in every frame
@@ -26,14 +26,14 @@ PROTOCOL = 30
 """The version of the messages and their meanings. The handshake negotiates it."""
 OLDEST_CLIENT_PROTOCOL = 30
 """The oldest protocol in which a peer serves clients: that of the first release."""
-FRAME_VERSION = 30
+FRAME_VERSION = 31
 """The version of the header's layout. Changing it would lock out every older client."""
 MAGIC = b"PS"
-_WITHOUT_CRC = struct.Struct("<6sBBIIIQQ")
-_HEADER = struct.Struct("<6sBBIIIQQI")
+_WITHOUT_CRC = struct.Struct("<5sHBIIIQQ")
+_HEADER = struct.Struct("<5sHBIIIQQI")
 _CRC = struct.Struct("<I")
 HEADER_SIZE = _HEADER.size
-_PREFIX = MAGIC + bytes([FRAME_VERSION, 0, 0, 0])
+_PREFIX = MAGIC + bytes([FRAME_VERSION, 0, 0])
 
 
 class Flags(IntFlag):

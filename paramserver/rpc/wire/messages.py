@@ -1,4 +1,4 @@
-"""Transport-level messages: handshake, errors, liveness and shared memory. Kinds 1 to 15."""
+"""Transport-level messages: handshake, errors, liveness and shared memory."""
 
 from __future__ import annotations
 

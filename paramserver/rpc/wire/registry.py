@@ -1,10 +1,7 @@
 """The registry of message classes. Fields are sent as a msgpack list and validated on decoding.
 
-Messages are defined with the `message` decorator. Each has a numeric kind: 1 to 15 transport, 32 to
-63 coordination, 64 to 94 shard, 95 to 127 scheduler, 128 to 159 cluster, 160 to 175 doctor, 176 to
-191 scheduler events, 192 to 207 replication, 208 to 215 blobs, 216 to 223 detached runs,
-224 to 239 durable tables, 244 to 247 and 251 to 254 scripts, 248 to 250 runs' stored checkpoints.
-Tests use the others from 240 on.
+Messages are defined with the `message` decorator. Each has a 16-bit number, its kind, from the range
+that `KIND_RANGES` gives to its package.
 """
 
 from __future__ import annotations
@@ -101,6 +98,24 @@ STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 FAILURE, PROGRESS = 5, 10
 """The message kinds of the error reply and of the progress reply, which any request may receive."""
 
+TRANSPORT_KINDS = range(1, 64)
+"""The kinds of the messages that a connection handles itself."""
+
+KIND_RANGES = {
+    "paramserver.rpc": TRANSPORT_KINDS,
+    "paramserver.cluster": range(1000, 2000),
+    "paramserver.shard": range(2000, 3000),
+    "paramserver.scheduler": range(3000, 4000),
+    "paramserver.checkpoint": range(4000, 5000),
+    "paramserver.training": range(5000, 6000),
+    "paramserver.monitor": range(6000, 7000),
+    "nodes.frameworks": range(7000, 8000),
+}
+"""The message kinds of each package. A package needs a range before it can define a message."""
+
+PRIVATE_KINDS = range(60000, 1 << 16)
+"""The kinds that no release uses. They are for messages that other code defines, such as tests."""
+
 _KINDS: dict[int, _MessageKind] = {}
 _NUMBERS: dict[type, int] = {}
 
@@ -123,7 +138,7 @@ def message(kind: int) -> Callable[[type[T]], type[T]]:
     these methods for 60 classes would slow down the start of every command.
 
     Args:
-        kind: The message's number on the wire, from 1 to 255.
+        kind: The message's number on the wire, from its package's range in `KIND_RANGES`.
 
     Raises:
         ValueError: ``kind`` is already registered, or out of range.
@@ -136,8 +151,7 @@ def message(kind: int) -> Callable[[type[T]], type[T]]:
             if isinstance(value, list | dict):
                 setattr(cls, name, dataclasses.field(default_factory=value.copy))
         message_class = dataclasses.dataclass(eq=False, repr=False)(cls)
-        if not 0 < kind < 256 or kind in _KINDS:
-            raise ValueError(f"kind {kind} of message {cls.__name__} is taken or not in 1 to 255")
+        _check_kind(kind, cls)
         message_class.__eq__ = _equal  # type: ignore[method-assign]
         message_class.__hash__ = None  # type: ignore[assignment]
         message_class.__repr__ = _repr  # type: ignore[method-assign]
@@ -147,6 +161,20 @@ def message(kind: int) -> Callable[[type[T]], type[T]]:
         return message_class
 
     return register
+
+
+def _check_kind(kind: int, cls: type) -> None:
+    """Raise `ValueError` unless ``kind`` is free, and in the range of the package of ``cls``."""
+    package = ".".join(cls.__module__.split(".")[:2])
+    allowed = KIND_RANGES.get(package, PRIVATE_KINDS)
+    if kind not in allowed:
+        raise ValueError(
+            f"kind {kind} of message {cls.__name__} is outside the range of {package}, "
+            f"{allowed[0]} to {allowed[-1]}: see KIND_RANGES"
+        )
+    if kind in _KINDS:
+        owner = _KINDS[kind].cls.__name__
+        raise ValueError(f"kind {kind} of message {cls.__name__} is taken by {owner}")
 
 
 def _reply_classes(cls: type) -> tuple[type, ...]:

@@ -1,7 +1,6 @@
 """Input events of a run: requests from peers, and the scheduler's own observations.
 
-The internal events use message kinds 176 to 187. Every event is a wire message, so it can be
-replicated and replayed.
+Every event is a wire message, so it can be replicated and replayed.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from paramserver.scheduler.messages import (
 )
 
 
-@message(176)
+@message(3500)
 class Tick:
     """A periodic event that makes the run check the timeouts of its workers and its driver.
 
@@ -38,14 +37,14 @@ class Tick:
     starved: bool = False
 
 
-@message(177)
+@message(3501)
 class Stalled:
     """The scheduler's own process was paused for `seconds`."""
 
     seconds: float
 
 
-@message(178)
+@message(3502)
 class Disconnected:
     """A worker's connection closed."""
 
@@ -53,7 +52,7 @@ class Disconnected:
     incarnation: int
 
 
-@message(183)
+@message(3503)
 class Suspected:
     """A worker's peer was removed from its chains because it is unreachable or shutting down."""
 
@@ -61,7 +60,7 @@ class Suspected:
     incarnation: int
 
 
-@message(184)
+@message(3504)
 class CutOff:
     """A worker cannot connect to the primary ``shard``, which other workers can."""
 
@@ -70,7 +69,7 @@ class CutOff:
     shard: str
 
 
-@message(179)
+@message(3505)
 class RequestExpired:
     """A worker's long poll has timed out.
 
@@ -82,7 +81,7 @@ class RequestExpired:
     pulls: bool
 
 
-@message(180)
+@message(3506)
 class EvictionConfirmed:
     """Every primary now rejects pushes from an evicted worker.
 
@@ -95,7 +94,7 @@ class EvictionConfirmed:
     highest: int
 
 
-@message(181)
+@message(3507)
 class EvalStatsReceived:
     """A worker has sent the evaluation statistics of an assignment. Its report is the next event."""
 

@@ -1,4 +1,4 @@
-"""Messages between a script's workers and the reducers. Kinds 88 to 92.
+"""Messages between a script's workers and the reducers.
 
 Workers are identified by their *rank*, which is their index in the plan under which a collective began.
 """
@@ -51,12 +51,12 @@ class ChunkRef(NamedTuple):
     codec: CodecName | None = None
 
 
-@message(88)
+@message(2400)
 class Received:
     """Reply to `Contribute` and `RestoreTotal`."""
 
 
-@message(89)
+@message(2401)
 class Contribute(RequestMessage[Received]):
     """Send a reducer a worker's sum of the parts ``[start, stop)``, for one chunk of a collective.
 
@@ -70,7 +70,7 @@ class Contribute(RequestMessage[Received]):
     parts: Annotated[int, Field(gt=0, le=MAX_PARTS)]
 
 
-@message(90)
+@message(2402)
 class ChunkTotal:
     """Reply to `AwaitTotal`.
 
@@ -86,7 +86,7 @@ class ChunkTotal:
     oldest_label: str | None = None
 
 
-@message(91)
+@message(2403)
 class AwaitTotal(RequestMessage[ChunkTotal]):
     """Tell a reducer that a worker has reached a chunk, and long-poll for the chunk's total.
 
@@ -106,7 +106,7 @@ class AwaitTotal(RequestMessage[ChunkTotal]):
     label: Annotated[str, Field(max_length=MAX_LABEL_CHARS)] = ""
 
 
-@message(92)
+@message(2404)
 class RestoreTotal(RequestMessage[Received]):
     """Send a reducer a chunk's total that the worker received before a failover or a move.
 

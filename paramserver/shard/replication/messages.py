@@ -1,4 +1,4 @@
-"""Chain replication messages, described in `docs/concepts/replication.md`. Kinds 192 to 207."""
+"""Chain replication messages, described in `docs/concepts/replication.md`."""
 
 from __future__ import annotations
 
@@ -221,7 +221,7 @@ class SliceBatch(NamedTuple):
     update: StepUpdate | RoundUpdate | None = None
 
 
-@message(193)
+@message(2200)
 class ReplicateSlicesReply:
     """Reply to `ReplicateSlices`: the slices whose batches all downstream replicas acknowledged.
 
@@ -232,7 +232,7 @@ class ReplicateSlicesReply:
     mismatched: bool = False
 
 
-@message(192)
+@message(2201)
 class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
     """Send slice changes to the successor in a chain. Body: all arrays, then all blocks of rows."""
 
@@ -242,7 +242,7 @@ class ReplicateSlices(RequestMessage[ReplicateSlicesReply]):
     batches: list[SliceBatch]
 
 
-@message(202)
+@message(2202)
 class PullBackup(RequestMessage[PullReply]):
     """Ask a backup for the weights of a BSP step, and wait up to ``wait`` seconds until it has them."""
 
@@ -252,12 +252,12 @@ class PullBackup(RequestMessage[PullReply]):
     wait: Seconds
 
 
-@message(201)
+@message(2203)
 class StageRowsReply:
     """Reply to `StageRows`: the piece is kept until its batch arrives."""
 
 
-@message(200)
+@message(2204)
 class StageRows(RequestMessage[StageRowsReply]):
     """Send one piece of a batch's rows before the batch itself. Body: the piece's block of rows.
 
@@ -272,12 +272,12 @@ class StageRows(RequestMessage[StageRowsReply]):
     piece: RowPiece
 
 
-@message(197)
+@message(2205)
 class ReplicateCommandsReply:
     """Reply to `ReplicateCommands`: all downstream replicas have the commands."""
 
 
-@message(196)
+@message(2206)
 class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
     """Send scheduler commands to the successor in the run's chain.
 
@@ -293,12 +293,12 @@ class ReplicateCommands(RequestMessage[ReplicateCommandsReply]):
     last_index: Count
 
 
-@message(199)
+@message(2207)
 class ReportUnreachableReply:
     """Reply to `ReportUnreachable`: the leader has processed the report."""
 
 
-@message(198)
+@message(2208)
 class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
     """Report to the leader that ``sender`` cannot replicate to ``successor``, which may be alive.
 
@@ -318,12 +318,12 @@ class ReportUnreachable(RequestMessage[ReportUnreachableReply]):
     snapshots: bool
 
 
-@message(195)
+@message(2209)
 class ReportCaughtUpReply:
     """Reply to `ReportCaughtUp`: the leader has processed the report."""
 
 
-@message(194)
+@message(2210)
 class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
     """Report to the leader that ``successor`` has caught up with ``sender``, after a snapshot.
 
@@ -340,14 +340,14 @@ class ReportCaughtUp(RequestMessage[ReportCaughtUpReply]):
     owners: list[ChainOwner]
 
 
-@message(187)
+@message(2211)
 class ConfirmChainsReply:
     """Reply to `ConfirmChains`: the slices whose chain version all downstream replicas share."""
 
     slices: list[SliceRef]
 
 
-@message(186)
+@message(2212)
 class ConfirmChains(RequestMessage[ConfirmChainsReply]):
     """Ask a successor to confirm the chain versions of slices, which renews their read leases."""
 
@@ -355,13 +355,13 @@ class ConfirmChains(RequestMessage[ConfirmChainsReply]):
     slices: list[SliceRef]
 
 
-@message(207)
+@message(2213)
 class CountSlicesReply:
     """Reply to `CountSlices`: the number of slices, in all tables, whose data the shard has."""
 
     slices: Count
 
 
-@message(206)
+@message(2214)
 class CountSlices(RequestMessage[CountSlicesReply]):
     """Ask a shard how many slices it holds, which shows how far it has caught up."""

@@ -1,4 +1,4 @@
-"""Messages for solver vectors, which are sharded like a table's weights. Kinds 80 to 83.
+"""Messages for solver vectors, which are sharded like a table's weights.
 
 Vectors have integer IDs, and ID 0 is the weights. A body concatenates the slices' float32 data in
 the order of ``slices``.
@@ -46,7 +46,7 @@ class DotPair(NamedTuple):
     right: VectorId
 
 
-@message(81)
+@message(2600)
 class ComputeReply:
     """Reply to `CombineVectors`. Body: any requested vector.
 
@@ -59,7 +59,7 @@ class ComputeReply:
     owner: int
 
 
-@message(80)
+@message(2601)
 class CombineVectors(RequestMessage[ComputeReply]):
     """Create and delete solver vectors and compute dot products on the shards.
 

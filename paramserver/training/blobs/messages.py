@@ -1,4 +1,4 @@
-"""Messages that carry a run's blobs from its driver to its workers. Kinds 208 to 215."""
+"""Messages that carry a run's blobs from its driver to its workers."""
 
 from __future__ import annotations
 
@@ -31,21 +31,21 @@ Chunks = Annotated[list[Chunk], Field(max_length=MAX_PENDING_CHUNKS)]
 Size = Annotated[int, Field(ge=0, le=MAX_BLOB_SIZE)]
 
 
-@message(209)
+@message(5000)
 class ChunkReply:
     """Reply to `FetchChunk`: the size of the whole blob. The body is the chunk."""
 
     size: Size
 
 
-@message(210)
+@message(5001)
 class ChunkPending:
     """Reply to `FetchChunk`: ask again. ``progress`` changes while the driver makes progress."""
 
     progress: int
 
 
-@message(208)
+@message(5002)
 class FetchChunk(RequestMessage[ChunkReply | ChunkPending]):
     """Read a chunk from the run's driver, or through the relay on its scheduler's peer."""
 
@@ -53,14 +53,14 @@ class FetchChunk(RequestMessage[ChunkReply | ChunkPending]):
     chunk: Chunk
 
 
-@message(212)
+@message(5003)
 class WantedChunks:
     """Reply to `AwaitWantedChunks`: chunks that workers are waiting for, oldest first."""
 
     chunks: Chunks
 
 
-@message(211)
+@message(5004)
 class AwaitWantedChunks(RequestMessage[WantedChunks]):
     """The driver's long poll, which asks the blob relay which chunks workers are waiting for.
 
@@ -75,12 +75,12 @@ class AwaitWantedChunks(RequestMessage[WantedChunks]):
     progress: int
 
 
-@message(214)
+@message(5005)
 class UploadChunkReply:
     """Reply to `UploadChunk`."""
 
 
-@message(213)
+@message(5006)
 class UploadChunk(RequestMessage[UploadChunkReply]):
     """Upload a chunk of a blob that a worker has requested from the relay. Body: the chunk.
 
@@ -107,7 +107,7 @@ class Blob(NamedTuple):
 Batch = Annotated[list[Blob], Field(max_length=MAX_BATCH_BLOBS)]
 
 
-@message(215)
+@message(5007)
 class FetchBatch(RequestMessage[ChunkReply]):
     """Download several small blobs from a driver at once. The reply's body is their concatenation."""
 

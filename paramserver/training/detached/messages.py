@@ -1,7 +1,4 @@
-"""Requests about the runs in ``cluster.storage``, which any shard with storage serves.
-
-They have the message kinds 216 to 223, and 250.
-"""
+"""Requests about the runs in ``cluster.storage``, which any shard with storage serves."""
 
 from __future__ import annotations
 
@@ -33,14 +30,14 @@ class Part(NamedTuple):
     size: Annotated[int, Field(gt=0, le=MAX_PART_BYTES)]
 
 
-@message(216)
+@message(5200)
 class StoredStates:
     """The reply to any request in this module, with the run states that it read or wrote as JSON."""
 
     states: list[str] = []  # noqa: RUF012
 
 
-@message(217)
+@message(5201)
 class PutInput(RequestMessage[StoredStates]):
     """Store the request's body as one piece of an input file, before its run is submitted."""
 
@@ -48,7 +45,7 @@ class PutInput(RequestMessage[StoredStates]):
     part: Part
 
 
-@message(218)
+@message(5202)
 class SubmitRun(RequestMessage[StoredStates]):
     """Hand a run to the cluster. Idempotent.
 
@@ -64,14 +61,14 @@ class SubmitRun(RequestMessage[StoredStates]):
     driver: tuple[str, int] | None
 
 
-@message(219)
+@message(5203)
 class ReadStates(RequestMessage[StoredStates]):
     """Read the state of one run, or of the `MAX_LISTED_RUNS` most recent ones if ``run`` is None."""
 
     run: RunName | None
 
 
-@message(220)
+@message(5204)
 class ReadPart(RequestMessage[StoredStates]):
     """Read one piece (a `Part`) of a detached run's file. The reply's body is its content.
 
@@ -82,7 +79,7 @@ class ReadPart(RequestMessage[StoredStates]):
     part: Part
 
 
-@message(250)
+@message(5205)
 class ReadCheckpointFile(RequestMessage[StoredStates]):
     """Read ``size`` bytes at ``offset`` from a file of a run's checkpoint, as the reply's body.
 
@@ -96,14 +93,14 @@ class ReadCheckpointFile(RequestMessage[StoredStates]):
     size: Annotated[int, Field(gt=0, le=MAX_PART_BYTES)]
 
 
-@message(221)
+@message(5206)
 class StopStoredRun(RequestMessage[StoredStates]):
     """Ask the run's current and future drivers to stop it gracefully."""
 
     run: RunName
 
 
-@message(222)
+@message(5207)
 class ReleaseRun(RequestMessage[StoredStates]):
     """Delete a run's files from the storage after the process that submitted it has finished it.
 
@@ -114,7 +111,7 @@ class ReleaseRun(RequestMessage[StoredStates]):
     tenure: Tenure
 
 
-@message(223)
+@message(5208)
 class DeleteStoredRun(RequestMessage[StoredStates]):
     """Delete the files of a run that has ended, or of an interrupted submission."""
 

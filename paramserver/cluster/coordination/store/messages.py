@@ -1,4 +1,4 @@
-"""Request and reply messages of the coordination store (message kinds 32 to 63)."""
+"""Request and reply messages of the coordination store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class Caller(NamedTuple):
     attachment: int
 
 
-@message(33)
+@message(1500)
 class SessionOpened:
     """Reply to `OpenSession`, with the session's ID and its negotiated timeout in seconds.
 
@@ -32,7 +32,7 @@ class SessionOpened:
     timeout: float
 
 
-@message(32)
+@message(1501)
 class OpenSession(RequestMessage[SessionOpened]):
     """Resume ``session``, or open a new session if it is 0."""
 
@@ -40,26 +40,26 @@ class OpenSession(RequestMessage[SessionOpened]):
     timeout: float
 
 
-@message(36)
+@message(1502)
 class Done:
     """Reply to a request that has no result."""
 
 
-@message(34)
+@message(1503)
 class CloseSession(RequestMessage[Done]):
     """Close the caller's session."""
 
     caller: Caller
 
 
-@message(35)
+@message(1504)
 class KeepAlive(RequestMessage[Done]):
     """Heartbeat that keeps the caller's session from expiring."""
 
     caller: Caller
 
 
-@message(38)
+@message(1505)
 class GetNodeReply:
     """Reply to `GetNode`."""
 
@@ -67,7 +67,7 @@ class GetNodeReply:
     stat: Stat
 
 
-@message(37)
+@message(1506)
 class GetNode(RequestMessage[GetNodeReply]):
     """Request a znode's data and stat."""
 
@@ -75,14 +75,14 @@ class GetNode(RequestMessage[GetNodeReply]):
     path: str
 
 
-@message(40)
+@message(1507)
 class ListChildrenReply:
     """Reply to `ListChildren`."""
 
     names: list[str]
 
 
-@message(39)
+@message(1508)
 class ListChildren(RequestMessage[ListChildrenReply]):
     """Request the names of a znode's children."""
 
@@ -90,14 +90,14 @@ class ListChildren(RequestMessage[ListChildrenReply]):
     path: str
 
 
-@message(42)
+@message(1509)
 class TransactReply:
     """Reply to `Transact`: one result per operation."""
 
     results: list[OpResult]
 
 
-@message(41)
+@message(1510)
 class Transact(RequestMessage[TransactReply]):
     """Apply the operations atomically (ZooKeeper's multi)."""
 
@@ -105,7 +105,7 @@ class Transact(RequestMessage[TransactReply]):
     ops: list[Op]
 
 
-@message(43)
+@message(1511)
 class AddWatch(RequestMessage[Done]):
     """Set a one-shot watch on ``path``."""
 
@@ -114,14 +114,14 @@ class AddWatch(RequestMessage[Done]):
     kind: str
 
 
-@message(45)
+@message(1512)
 class AwaitEventsReply:
     """Reply to `AwaitEvents`: the watches that fired."""
 
     events: list[FiredWatch]
 
 
-@message(44)
+@message(1513)
 class AwaitEvents(RequestMessage[AwaitEventsReply]):
     """Long-poll up to ``wait`` seconds for watch events numbered above ``after``."""
 
@@ -130,7 +130,7 @@ class AwaitEvents(RequestMessage[AwaitEventsReply]):
     wait: float
 
 
-@message(46)
+@message(1514)
 class SyncTree(RequestMessage[Done]):
     """Wait until all previously completed writes are visible to the caller (ZooKeeper's sync)."""
 

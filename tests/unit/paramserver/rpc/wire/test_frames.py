@@ -19,7 +19,7 @@ from paramserver.rpc.wire.frames import (
 
 LIMITS = Limits(meta=1000, body=5000)
 HEADER = Header(
-    kind=68, flags=Flags.CHECKED_BODY, request=7, attempt=2, meta=10, body=20, checksum=9
+    kind=65000, flags=Flags.CHECKED_BODY, request=7, attempt=2, meta=10, body=20, checksum=9
 )
 
 
@@ -32,7 +32,7 @@ def test_a_header_is_40_bytes_and_reads_back() -> None:
     data = HEADER.serialize()
     assert len(data) == HEADER_SIZE == 40
     assert parse_header(data, LIMITS) == HEADER
-    assert str(HEADER) == "kind 68 request 7 (10 + 20 bytes)"
+    assert str(HEADER) == "kind 65000 request 7 (10 + 20 bytes)"
 
 
 def test_every_bit_flip_is_detected() -> None:
@@ -61,7 +61,7 @@ def test_older_protocol_is_reported(version: int) -> None:
         parse_header(plain + struct.pack("<I", zlib.crc32(plain)), LIMITS)
 
 
-@pytest.mark.parametrize("place", [3, 4, 5, 7])
+@pytest.mark.parametrize("place", [3, 4, 7])
 def test_unknown_flags_are_rejected(place: int) -> None:
     data = bytearray(HEADER.serialize())
     data[place] |= 0x80

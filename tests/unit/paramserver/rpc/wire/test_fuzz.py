@@ -20,6 +20,7 @@ from paramserver.errors import (
     VersionMismatch,
 )
 from paramserver.rpc.receive_budget import ReceiveBudget, ReceiveBuffer
+from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.codec import DTYPES, pack, unpack
 from paramserver.rpc.wire.frames import (
     HANDSHAKE_LIMITS,
@@ -33,12 +34,13 @@ from paramserver.rpc.wire.handshake import NONCE_SIZE, ClientHandshake, Identity
 from paramserver.rpc.wire.messages import Challenge, Hello, Proof, Welcome
 from paramserver.rpc.wire.receiver import BodySink, Discard, Frame, Receiver
 from paramserver.rpc.wire.registry import decode
+from tests.harness.messages import message_classes
 
 LIMITS = Limits(meta=100_000, body=200_000)
 
 headers = st.builds(
     Header,
-    kind=st.integers(0, 255),
+    kind=st.integers(0, 65535),
     flags=st.integers(0, 7),
     request=st.integers(0, 2**32 - 1),
     attempt=st.integers(0, 2**32 - 1),
@@ -286,7 +288,10 @@ def test_any_map_that_looks_like_an_array_is_one_or_an_error(fields: dict[bytes,
         assert b"nd" not in found
 
 
-@given(st.integers(0, 300), plain | st.dictionaries(st.text(), plain) | array_fields)
+kinds = st.sampled_from([0, *(registry._NUMBERS[cls] for cls in message_classes())])
+
+
+@given(kinds, plain | st.dictionaries(st.text(), plain) | array_fields)
 def test_any_value_is_a_message_or_an_error(kind: int, value: Any) -> None:
     try:
         data = msgpack.packb(value)

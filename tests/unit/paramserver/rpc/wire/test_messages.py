@@ -1,6 +1,7 @@
 """Messages: fields are strict, kinds are known, errors name the field."""
 
 import importlib
+import itertools
 from dataclasses import replace
 from typing import Any
 
@@ -10,19 +11,19 @@ import pytest
 from paramserver.base.package_names import INSTALL_ROOT
 from paramserver.errors import BadMessage, RolledBack, UnknownTable
 from paramserver.rpc.requests import from_failure, to_failure
-from paramserver.rpc.tcp.connection import TRANSPORT_KINDS
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.codec import pack
 from paramserver.rpc.wire.messages import Failure, Hello, Welcome
-from paramserver.rpc.wire.registry import FAILURE, decode, encode, message
+from paramserver.rpc.wire.registry import FAILURE, TRANSPORT_KINDS, decode, encode, message
 from paramserver.scheduler.messages import CheckIn
 from paramserver.shard.messages import Pull, PullReply
+from tests.harness.messages import message_classes
 
 for path in sorted(INSTALL_ROOT.glob("[pn]*/**/messages.py")):
     importlib.import_module(".".join(path.relative_to(INSTALL_ROOT).with_suffix("").parts))
 
 
-@message(255)
+@message(65535)
 class Sample:
     """A message with one field of each sort."""
 
@@ -59,7 +60,7 @@ def test_array_field_round_trips() -> None:
     "last_fields", [[], [None], [None, [], "added", {"by": "a newer release"}]]
 )
 def test_another_release_may_have_more_or_fewer_fields(last_fields: list[object]) -> None:
-    assert decode(255, pack(["a", [], 2.5, *last_fields])) == Sample("a", [], 2.5)
+    assert decode(65535, pack(["a", [], 2.5, *last_fields])) == Sample("a", [], 2.5)
 
 
 def test_an_unknown_error_becomes_its_nearest_known_base() -> None:
@@ -91,13 +92,13 @@ def test_a_default_is_not_shared() -> None:
 )
 def test_a_wrong_field_is_named(values: list[object], text: str) -> None:
     with pytest.raises(BadMessage, match=text):
-        decode(255, pack(values))
+        decode(65535, pack(values))
 
 
 @pytest.mark.parametrize("meta", [b"", b"\x80", b"\xc0", b"\x81\x01\x02", b"\xa2ab"])
 def test_non_list_metadata_is_rejected(meta: bytes) -> None:
     with pytest.raises(BadMessage):
-        decode(255, meta)
+        decode(65535, meta)
 
 
 def test_an_unknown_kind_is_rejected() -> None:
@@ -117,7 +118,7 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
         if known.cls.__module__.startswith("paramserver.")
         and known.cls.__module__ != "paramserver.scheduler.machine.events"
         and known.cls is not CheckIn
-        and kind >= TRANSPORT_KINDS
+        and kind not in TRANSPORT_KINDS
     }
     answers = {FAILURE}
     for known in ours.values():
@@ -128,10 +129,26 @@ def test_every_message_is_a_reply_or_declares_its_replies() -> None:
     assert not missing, f"{[ours[kind].cls.__name__ for kind in missing]} declare no replies"
 
 
-@pytest.mark.parametrize("kind", [0, 256, 255, 1])
-def test_duplicate_or_invalid_kind_is_rejected(kind: int) -> None:
-    with pytest.raises(ValueError, match="taken"):
-        message(kind)(type("Another", (), {"__annotations__": {}}))
+@pytest.mark.parametrize(
+    ("module", "kind", "problem"),
+    [
+        ("paramserver.rpc.wire.messages", 0, "outside the range of paramserver.rpc"),
+        ("paramserver.rpc.wire.messages", 1, "taken by Hello"),
+        ("paramserver.scheduler.messages", 2999, "outside the range of paramserver.scheduler"),
+        (__name__, 2999, "outside"),
+        (__name__, 1 << 16, "outside"),
+    ],
+)
+def test_duplicate_or_invalid_kind_is_rejected(module: str, kind: int, problem: str) -> None:
+    with pytest.raises(ValueError, match=problem):
+        message(kind)(type("Another", (), {"__annotations__": {}, "__module__": module}))
+
+
+def test_each_package_has_its_own_range_of_kinds() -> None:
+    kinds = [*itertools.chain(*registry.KIND_RANGES.values(), registry.PRIVATE_KINDS)]
+    assert len(set(kinds)) == len(kinds)
+    for cls in message_classes():
+        assert registry._NUMBERS[cls] not in registry.PRIVATE_KINDS, cls
 
 
 def test_wire_format_is_fields_in_order() -> None:
