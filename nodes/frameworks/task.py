@@ -14,7 +14,7 @@ from nodes.frameworks.state import export_model
 from paramserver.base import Floats, pluralize, run_loop
 from paramserver.checkpoint import STATE_FILE
 from paramserver.checkpoint import export_model as export_table
-from paramserver.config import MIN_SLICE_BYTES, SCRIPT_TASK, RunSpec, parse_table_spec
+from paramserver.config import MIN_SLICE_BYTES, ScriptRunSpec, parse_table_spec
 from paramserver.errors import BadCheckpoint, Unsupported, UserError
 
 if TYPE_CHECKING:
@@ -62,10 +62,10 @@ class ScriptTask:
     settings: ScriptConfig
     command: Sequence[str] = ()
     hash_seed: str = "0"
-    resumed: RunSpec | None = None
+    resumed: ScriptRunSpec | None = None
     code_hash: str | None = None
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> ScriptRunSpec:
         """Translate the description into a run specification; see `Task.spec`.
 
         The run learns the numbers of examples, steps and epochs only from the workers' reports.
@@ -73,7 +73,7 @@ class ScriptTask:
         script, settings, resumed = self.description, self.settings, self.resumed
         fixed = settings.train.microbatches or script.microbatches
         if resumed is not None and not resumed.elastic_microbatches:
-            fixed = resumed.table.microbatches
+            fixed = resumed.microbatches
         if script.microbatches not in (None, fixed):
             raise UserError(
                 f"the script asks for {script.microbatches} microbatches, but the run has {fixed}: "
@@ -90,13 +90,14 @@ class ScriptTask:
             "rows": script.sparse_tables(settings.seed),
             "row_slices": script.row_slices,
         }
-        return RunSpec(
+        return ScriptRunSpec(
             name=name,
-            task=SCRIPT_TASK,
             seed=settings.seed,
             table=parse_table_spec("model", table),
             elastic_microbatches=not (fixed or script.uses_batch_statistics),
-            examples=1,
+            microbatches=fixed or microbatches or workers,
+            compression=settings.train.build_compression(),
+            uses_diloco=settings.mode == "diloco",
             timeout=settings.cluster.timeout,
             recovery_timeout=settings.cluster.recovery_timeout,
             recipe={
@@ -139,5 +140,5 @@ class ScriptTask:
         """Return an empty report, because a script tests its model itself."""
         return {}
 
-    def solver(self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
+    def solver(self, spec: ScriptRunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
         """Return None, because scripts are never trained with a solver."""

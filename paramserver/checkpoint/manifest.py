@@ -14,7 +14,7 @@ from pydantic import Field, ValidationError, model_validator
 from paramserver.base import StoredFormat
 from paramserver.checkpoint.messages import FileName, StoredSlice
 from paramserver.cluster.messages import Folder
-from paramserver.config import FrozenModel, RunSpec, TableSpec
+from paramserver.config import FrozenModel, RunSpec, StoredRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress
@@ -42,7 +42,7 @@ class SavedRun(FrozenModel):
         progress: The scheduler's state, which says which examples have been trained.
     """
 
-    spec: RunSpec
+    spec: StoredRunSpec
     progress: SavedProgress
 
 

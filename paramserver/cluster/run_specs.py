@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from paramserver.cluster.coordination.documents import Document
-from paramserver.config import RunSpec, parse_strict
+from paramserver.config import RunSpec, parse_run_spec
 from paramserver.errors import InvalidDocument
 
 
@@ -43,7 +43,7 @@ def read_spec(name: str, config: object) -> RunSpec:
     Raises:
         InvalidDocument: It has an unknown key or an invalid value.
     """
-    spec = parse_strict(RunSpec, config)
+    spec = parse_run_spec(config)
     if spec.name != name:
         raise InvalidDocument(f"name: must match the name of its coordinator node, not {spec.name}")
     return spec

@@ -166,10 +166,14 @@ if TYPE_CHECKING:
         Phase,
         PretrainedLayer,
         RunSpec,
+        ScriptRunSpec,
+        StoredRunSpec,
         Sums,
+        TableRunSpec,
         TaskKind,
         WorkerScope,
         check_metric_mode,
+        parse_run_spec,
     )
     from paramserver.config.spec.shapes import (
         MAX_DEPTH,

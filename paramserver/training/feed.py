@@ -1,6 +1,6 @@
 """The interface through which a follow run gets its data, one file after another.
 
-A run with `RunSpec.follows` begins like any other, on the data of its `Task`. After that first fit,
+A run with `TableRunSpec.follows` begins like any other, on the data of its `Task`. After that fit,
 the driver takes further files from a `Feed`, and each worker's `FollowCompute` switches to them. See
 `docs/concepts/live-models.md`.
 """

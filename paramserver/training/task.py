@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_checkable
 
 from paramserver.base import Floats, Span
-from paramserver.config import Ids, RunSpec
+from paramserver.config import Ids, TableRunSpec
 from paramserver.scheduler import Split
 from paramserver_kernels.codec import CodecRunner
 
@@ -217,10 +217,10 @@ class LocalCompute(Protocol):
     """
 
     def train_locally(self, weights: Floats | None, steps: LocalSteps, out: Floats) -> StepResult:
-        """Take one optimizer step per minibatch, and write what `RunSpec.mode` asks for.
+        """Take one optimizer step per minibatch, and write what `TableRunSpec.mode` asks for.
 
         - "delta": ``out`` receives the old weights minus the new ones, in BSP multiplied by the
-          number of examples. `RunSpec.local_optimizer` starts from zero state in each call.
+          number of examples. `TableRunSpec.local_optimizer` starts from zero state in each call.
         - "average": ``out`` receives the new weights. The optimizer starts from zero state too.
         - "diloco": ``out`` receives the new weights. The optimizer keeps its state between calls.
         - "downpour": ``out`` receives the sum of the steps' mean gradients. The optimizer is SGD.
@@ -379,7 +379,7 @@ class Backend(Protocol):
         """Initialize the device. Called once; an exception terminates the peer."""
 
     def build(
-        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+        self, spec: TableRunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
         """Load the data and build the model of a run.
 
@@ -431,7 +431,7 @@ class Task(Protocol):
     All methods except `spec`, `blobs` and `solver` may block.
     """
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Describe the run: its table, optimizer, dataset sizes and data fingerprint.
 
         Args:
@@ -476,7 +476,7 @@ class Task(Protocol):
         """
 
     def solver(
-        self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
+        self, spec: TableRunSpec, peer: PeerContext, checkpoint: Checkpoint | None
     ) -> RunSolver | None:
         """Return the run's batch optimizer, restored from ``checkpoint``; None if it has none."""
 

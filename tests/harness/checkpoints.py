@@ -22,7 +22,7 @@ from paramserver.checkpoint.manifest import FileDigest, Manifest, SavedRun, slic
 from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import Checkpoint, folder_name, load_latest, open_log
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import StorageFailed
@@ -31,7 +31,7 @@ from paramserver.scheduler.machine.run import Run
 
 SIZE = 2000
 PHASES = [{"first": 3, "learning_rate": [[0, 0.1], [2, 0.2]], "momentum": [[0, 0.5], [2, 0.6]]}]
-SPEC = RunSpec(
+SPEC = TableRunSpec(
     name="a-run",
     examples=100,
     table=TableSpec(

@@ -22,7 +22,7 @@ from paramserver.base.arrays import Floats, aligned
 from paramserver.base.identity import new_identity
 from paramserver.base.spans import Span
 from paramserver.config.sections import ClusterConfig, PeerConfig, ZooKeeperConfig
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, optimizer_spec
 from paramserver.peer.peer import Peer
@@ -94,7 +94,7 @@ class Cluster:
     async def train(
         self,
         plan: Plan,
-        spec: RunSpec,
+        spec: TableRunSpec,
         output: Path,
         progress: Callable[[dict[str, Any]], None],
         on_driver: Callable[[Driver], None] | None = None,

@@ -11,7 +11,7 @@ import numpy as np
 from nodes.builtin.worker.backend import RecipeBackend
 from paramserver.base.arrays import Floats
 from paramserver.config.sections import DeviceConfig
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.dispatch.evaluation import Split
 from paramserver.training.task import (
     BlobFetcher,
@@ -31,7 +31,7 @@ def worker_role(
 
     class Backend(RecipeBackend):
         def build(
-            self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+            self, spec: TableRunSpec, report: ReportActivity, blobs: BlobFetcher
         ) -> tuple[Compute, str]:
             compute, fingerprint = super().build(spec, report, blobs)
             return (wrap(compute) if wrap else compute), fingerprint

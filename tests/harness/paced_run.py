@@ -14,7 +14,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.steps import PartialSum, StepOutcome
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import StepNotOpen
 from paramserver.rpc.inprocess import LoopbackChannel
 from paramserver.rpc.pool import ConnectionPool
@@ -179,7 +179,7 @@ class Device:
 class PacedRun:
     """A run without validation or test data, whose workers a test adds."""
 
-    def __init__(self, spec: RunSpec) -> None:
+    def __init__(self, spec: TableRunSpec) -> None:
         clock = virtual_loop().time
         replicated = ReplicatedRun(spec, Position(1, ReplicaRole.PRIMARY), clock(), lambda: None)
         pool = ConnectionPool(TcpNetwork(ME, b"secret"))
@@ -193,7 +193,7 @@ class PacedRun:
     @classmethod
     def play(
         cls,
-        spec: RunSpec,
+        spec: TableRunSpec,
         seconds: Sequence[float],
         script: Callable[[PacedRun], Any] | None = None,
     ) -> PacedRun:

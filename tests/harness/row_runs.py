@@ -20,7 +20,7 @@ from paramserver.checkpoint.storage.identity import init_storage, open_storage
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.config.spec.rows import Ids, RowsSpec, SparseOptimizer
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.shard.slice import Slice
@@ -69,7 +69,7 @@ class RowTask:
         values: dict[str, Any] = {"checkpoint_interval": 3600.0, "keep_checkpoints": 100}
         return Plan(cast(Task, self), "rows", **values | changes)
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         table = TableSpec(
             size=3,
             optimizer=Optimizer(name="momentum", learning_rate=0.1),
@@ -78,7 +78,7 @@ class RowTask:
             rows=dict(self.rows),
             row_slices=self.row_slices,
         )
-        return RunSpec(
+        return TableRunSpec(
             name=name,
             seed=1,
             table=table,
@@ -105,7 +105,7 @@ class RowTask:
 class _Compute:
     """The `SparseCompute` of a `RowTask`."""
 
-    def __init__(self, spec: RunSpec, on_step: Callable[[int], None]) -> None:
+    def __init__(self, spec: TableRunSpec, on_step: Callable[[int], None]) -> None:
         self._tables, self._on_step = spec.table.rows, on_step
         self._weights = np.zeros(3, np.float32)
 
@@ -157,7 +157,7 @@ class _Backend:
     def open(self) -> None:
         pass
 
-    def build(self, spec: RunSpec, *_: object) -> tuple[_Compute, str]:
+    def build(self, spec: TableRunSpec, *_: object) -> tuple[_Compute, str]:
         return _Compute(spec, self.on_step), ""
 
 

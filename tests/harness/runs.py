@@ -6,7 +6,7 @@ import itertools
 from typing import Any
 
 from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import Phase, RunSpec
+from paramserver.config.spec.run import Phase, TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.scheduler.machine.events import Event, Tick
 from paramserver.scheduler.machine.handlers import handle
@@ -38,7 +38,7 @@ SUMS = {"loss": 1.0, "accuracy": 1.0}
 SPEED = Speed(example=0.001)
 
 
-def spec(consistency: str = "bsp", **other: Any) -> RunSpec:
+def spec(consistency: str = "bsp", **other: Any) -> TableRunSpec:
     microbatches = other.pop("microbatches", 4)
     values: dict[str, Any] = {
         "name": "run",
@@ -49,7 +49,7 @@ def spec(consistency: str = "bsp", **other: Any) -> RunSpec:
         "epochs": 2,
         **other,
     }
-    return RunSpec(**values)
+    return TableRunSpec(**values)
 
 
 def report(who: PeerId, **fields: Any) -> Report:

@@ -34,7 +34,7 @@ from paramserver.checkpoint.tables.holders import list_holders
 from paramserver.cluster.coordination.documents import Documents
 from paramserver.cluster.coordination.node_data import NodeReader
 from paramserver.cluster.map import ClusterMap
-from paramserver.config import RunSpec, read_credential
+from paramserver.config import TableRunSpec, read_credential
 from paramserver.errors import BadCheckpoint, InvalidDocument, UserError
 from paramserver.scheduler.dispatch.ranges import EpochQueue
 from paramserver.scheduler.machine import saved
@@ -127,7 +127,7 @@ def test_a_run_recognizes_its_data_under_another_fingerprint(tmp_path: Path, rel
 
 
 @every_release
-@pytest.mark.parametrize(("name", "model"), [("map", ClusterMap), ("config", RunSpec)])
+@pytest.mark.parametrize(("name", "model"), [("map", ClusterMap), ("config", TableRunSpec)])
 def test_a_znode_is_read_unless_it_is_newer(release: str, name: str, model: type) -> None:
     data = (DIRECTORY / release / f"files/detached/znode-{name}.json").read_bytes()
     documents, stat = Documents(mock.Mock(), mock.Mock(), NodeReader()), mock.Mock()

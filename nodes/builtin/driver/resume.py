@@ -38,7 +38,7 @@ DERIVED_FIELDS = (
     *("seed", "table", "staleness", "local_steps", "local_optimizer", "pull_every"),
     *("diloco", "examples", "test_examples", "validation_examples"),
 )
-"""Fields of `RunSpec` that follow from the recipe and the data, and are checked against them."""
+"""Fields of `TableRunSpec` that follow from the recipe and the data, and are checked against them."""
 
 
 def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTask]:

@@ -30,7 +30,7 @@ from paramserver.config import (
     Combine,
     EarlyStoppingSpec,
     Optimizer,
-    RunSpec,
+    TableRunSpec,
     parse_table_spec,
 )
 from paramserver.errors import BadCheckpoint, ConfigurationError
@@ -109,7 +109,7 @@ class RecipeTask:
         dataset = self.dataset
         return dataset.manifest.model_copy(update={"data_schema": dataset.schema}).to_bytes()
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Translate the recipe into a run specification; see `Task.spec`."""
         recipe, train, examples = self.recipe, self.recipe.train, self.dataset.examples
         solves, batch_size = train.solver is not None, train.batch_size
@@ -147,7 +147,7 @@ class RecipeTask:
             "rows": self.model.row_specs(recipe.seed),
             "row_slices": train.row_slices,
         }
-        return RunSpec(
+        return TableRunSpec(
             name=name,
             seed=recipe.seed,
             table=parse_table_spec("model", table),
@@ -249,7 +249,7 @@ class RecipeTask:
         return without_long_lists(metrics) | {"warnings": warnings}
 
     def solver(
-        self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
+        self, spec: TableRunSpec, peer: PeerContext, checkpoint: Checkpoint | None
     ) -> RunSolver | None:
         """Return the full-batch solver that ``train.solver`` names, such as L-BFGS, or None."""
         if not spec.uses_solver:

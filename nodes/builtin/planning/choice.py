@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from nodes.builtin.planning.variants import Settings, Variant, Variants
-from paramserver.config import MAX_MICROBATCHES, RunSpec
+from paramserver.config import MAX_MICROBATCHES, TableRunSpec
 from paramserver.monitor import (
     ENOUGH_ROUNDS,
     LOCAL_STEPS,
@@ -156,7 +156,7 @@ class Planner:
         ]
         return _first_within(MIN_GAIN_OF_LOCAL_STEPS, options)
 
-    def _with_microbatches(self, spec: RunSpec, workers: int) -> RunSpec:
+    def _with_microbatches(self, spec: TableRunSpec, workers: int) -> TableRunSpec:
         """Return ``spec`` with a microbatch for each worker, as far as the batch size allows.
 
         Only BSP runs have microbatches, so any other specification is returned unchanged.
@@ -169,7 +169,9 @@ class Planner:
         count = max(spec.table.microbatches, min(workers, most))
         return _changed(spec, table=spec.table.model_copy(update={"microbatches": count}))
 
-    def _predict(self, variant: Variant, workers: int, settings: Settings, spec: RunSpec) -> Option:
+    def _predict(
+        self, variant: Variant, workers: int, settings: Settings, spec: TableRunSpec
+    ) -> Option:
         cluster = replace(self.cluster, workers=workers)
         if cluster.colocated and not self.standing:
             cluster = replace(cluster, shards=workers)
@@ -220,9 +222,9 @@ def _first_within(factor: float, options: Sequence[Option]) -> Option:
     return next(option for option in options if option.prediction.seconds <= factor * fastest)
 
 
-def _minibatches(spec: RunSpec) -> int:
+def _minibatches(spec: TableRunSpec) -> int:
     return spec.epochs * math.ceil(spec.examples / spec.batch_size)
 
 
-def _changed(spec: RunSpec, **fields: object) -> RunSpec:
+def _changed(spec: TableRunSpec, **fields: object) -> TableRunSpec:
     return spec.model_copy(update=fields)

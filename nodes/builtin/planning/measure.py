@@ -16,7 +16,7 @@ from nodes.builtin.planning.variants import Variants
 from nodes.builtin.worker.backend import RecipeBackend
 from nodes.builtin.worker.trial import choose_device
 from paramserver.base import Floats, Span, aligned, echo
-from paramserver.config import MAX_STEPS_PER_CALL, RunSpec, TableSpec, optimizer_spec
+from paramserver.config import MAX_STEPS_PER_CALL, TableRunSpec, TableSpec, optimizer_spec
 from paramserver.monitor import CodecTimings, Timings
 from paramserver.shard import ErrorFeedback, SliceCodec
 from paramserver.training import (
@@ -82,7 +82,7 @@ def measure_step(variants: Variants) -> tuple[str, Timings]:
     backend.open()
     batch_size = min(spec.batch_size, spec.examples, MAX_BATCH_SIZE)
 
-    def build(spec: RunSpec) -> Compute:
+    def build(spec: TableRunSpec) -> Compute:
         smaller = spec.model_copy(update={"batch_size": batch_size})
         return backend.build(smaller, lambda _: None, _LocalBlobs(task.blobs()))[0]
 
@@ -151,7 +151,7 @@ def _samples(calls: Sequence[Callable[[], object]], seconds: float) -> list[list
 
 def _gradient(
     compute: Compute,
-    spec: RunSpec,
+    spec: TableRunSpec,
     size: int,
     weights: Floats,
     out: Floats,
@@ -173,7 +173,7 @@ def _gradient(
 
 
 def _local_steps(
-    compute: Compute, spec: RunSpec, size: int, steps: int, weights: Floats, out: Floats
+    compute: Compute, spec: TableRunSpec, size: int, steps: int, weights: Floats, out: Floats
 ) -> Callable[[], object]:
     """Return a function that takes local steps as a DiLoCo worker does, but at a rate of zero."""
     assert isinstance(compute, LocalCompute)
@@ -186,7 +186,7 @@ def _local_steps(
     return call
 
 
-def _time_update(spec: RunSpec, gradient: Floats, select: str, target: str | None) -> float:
+def _time_update(spec: TableRunSpec, gradient: Floats, select: str, target: str | None) -> float:
     optimizer = spec.table.optimizer
     runner = OptimizerRunner(open_optimizer_device(select, target), optimizer_spec(optimizer))
     weights, out, *state = arrays = [

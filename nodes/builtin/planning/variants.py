@@ -9,7 +9,7 @@ from typing import NamedTuple, get_args
 from nodes.builtin.data import Dataset
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
-from paramserver.config import CodecName, RunSpec, load
+from paramserver.config import CodecName, TableRunSpec, load
 from paramserver.errors import ConfigurationError, UserError
 from paramserver.monitor import is_predictable
 
@@ -37,7 +37,7 @@ class Variant:
 
     name: str
     settings: Settings
-    spec: RunSpec
+    spec: TableRunSpec
     advisable: bool
 
 
@@ -57,8 +57,8 @@ class Variants(NamedTuple):
     unusable: dict[str, str]
 
 
-def spec_of(recipe: Recipe, dataset: Dataset, settings: Settings) -> RunSpec:
-    """Return the `RunSpec` of a recipe after overriding its keys with ``settings``.
+def spec_of(recipe: Recipe, dataset: Dataset, settings: Settings) -> TableRunSpec:
+    """Return the `TableRunSpec` of a recipe after overriding its keys with ``settings``.
 
     If the resulting recipe is invalid, `ConfigurationError` is raised.
     """

@@ -18,7 +18,7 @@ from nodes.builtin.worker.trial import choose_device
 from paramserver.config import (
     MAX_STEPS_PER_CALL,
     DeviceConfig,
-    RunSpec,
+    TableRunSpec,
     optimizer_spec,
     parse_strict,
 )
@@ -81,7 +81,7 @@ class RecipeBackend:
             )
 
     def build(
-        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+        self, spec: TableRunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
         """Open the run's data and allocate its model on the device; see `Backend.build`."""
         recipe = parse_strict(Recipe, spec.recipe)
@@ -126,7 +126,7 @@ class RecipeBackend:
         return compute, fingerprint
 
 
-def _local_training(spec: RunSpec) -> LocalTraining | None:
+def _local_training(spec: TableRunSpec) -> LocalTraining | None:
     """Return the settings of a run's local steps, or None if workers push every gradient."""
     if spec.mode == "gradient":
         return None

@@ -92,7 +92,7 @@ class ClusterGroup:
     @property
     def initial_microbatches(self) -> int:
         """See `Group.initial_microbatches`."""
-        return self._replica.spec.table.microbatches
+        return self._replica.spec.microbatches
 
     @property
     def merged(self) -> Sequence[int]:

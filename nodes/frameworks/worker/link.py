@@ -25,7 +25,7 @@ from nodes.frameworks.messages import (
 )
 from nodes.frameworks.project.messages import PutBatch, ReturnFiles
 from paramserver.base import POLL_INTERVAL, Backoff, PauseAwareClock, content_hash
-from paramserver.config import ClusterConfig, RunSpec
+from paramserver.config import ClusterConfig, ScriptRunSpec
 from paramserver.errors import (
     BadMessage,
     NotReady,
@@ -185,7 +185,7 @@ class DriverStore:
     driver: DriverLink
     files: WorkerFiles
     return_outputs: Callable[[], Awaitable[None]]
-    spec: RunSpec
+    spec: ScriptRunSpec
 
     async def _poll(self, message: PublishState | FetchState) -> StatePiece:
         while (reply := await self.driver.request(message)).pending:

@@ -2,20 +2,31 @@
 
 A `RunSpec` is published as JSON under ``/config/<run>``. It holds everything that the scheduler and
 the shards need (sizes, consistency model, optimizer), and the workers' recipe as an opaque mapping.
+
+There are two kinds of run. The shards hold the weights of a `TableRunSpec`, and each worker holds
+those of a `ScriptRunSpec`. `parse_run_spec` tells them apart.
 """
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Mapping
 from enum import Enum
-from typing import Annotated, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Literal, NamedTuple, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import AfterValidator, Discriminator, Field, Tag, model_validator
 
 from paramserver.base import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
-from paramserver.config.spec.table import RUN_TABLE_SUFFIX, Optimizer, TableSpec
+from paramserver.config.spec.table import (
+    MAX_TABLE_MICROBATCHES,
+    RUN_TABLE_SUFFIX,
+    Compression,
+    Optimizer,
+    TableSpec,
+)
+from paramserver.config.untrusted import parse_strict
 
 Mode = Literal["gradient", "delta", "average", "downpour", "diloco"]
 
@@ -35,9 +46,14 @@ Attempt = Annotated[int, Field(ge=0, le=MAX_ATTEMPTS)]
 
 RECIPE_TASK = "recipe"
 """The kind of task that ``paramserver train`` submits and ``paramserver worker`` computes."""
-SCRIPT_TASK = "script"
+SCRIPT_TASK: Final = "script"
 """The kind of task that ``paramserver run`` submits, and that only its script's workers compute."""
 TaskKind = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_-]{0,39}$")]
+
+_COMPRESSION_NOTE = (
+    "compression is not bit-identical across clusters and failures: each worker keeps "
+    "its own residual"
+)
 
 
 class WorkerScope(NamedTuple):
@@ -144,19 +160,96 @@ class DilocoSpec(FrozenModel):
 
 
 class RunSpec(FrozenModel):
-    """The specification of one training run, shared by its driver, scheduler, shards and workers.
+    """What the driver, scheduler, shards and workers know about a run of either kind.
+
+    Every specification is a `TableRunSpec` or a `ScriptRunSpec`.
 
     Attributes:
         name: Identifies the run in the cluster.
         attempt: Increases each time the run is resumed or restarted.
         task: The kind of task, such as "recipe" or "script". Only workers of that kind join the run.
         seed: Seeds the initial weights, the shuffling and all other random numbers.
+        table: The table that the shards hold for the run, if it has one.
+        elastic_microbatches: True if a BSP step may get another number of microbatches than the run
+            started with, when workers join or differ in speed. Only for models whose gradient does
+            not depend on the split.
+        workers: The number of workers that could compute for the run when it was submitted.
+        min_workers: The number of workers required to start.
+        max_workers: The most workers that the run gets; None for no limit.
+        min_shards: The number of shards required to start.
+        timeout: ``cluster.timeout``, in seconds.
+        recovery_timeout: ``cluster.recovery_timeout``, in seconds.
+        driver: The (name, incarnation) of the peer that collects the result.
+        tenure: Increases each time another driver takes the run over; 0 for the one that submitted it.
+        pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
+            seconds. Otherwise it trains on, and is withdrawn after ``recovery_timeout``.
+        resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
+        recipe: The workers' configuration; the scheduler and the shards do not read it.
+    """
+
+    name: Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
+    attempt: Attempt = 1
+    task: TaskKind = RECIPE_TASK
+    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    table: TableSpec | None = None
+    elastic_microbatches: bool = False
+    workers: Count = 1
+    min_workers: Count = 1
+    max_workers: Count | None = None
+    min_shards: Count = 1
+    timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
+    recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
+    driver: tuple[str, int] | None = None
+    tenure: Attempt = 0
+    pause_timeout: Annotated[float, Field(gt=0)] | None = None
+    resumed: bool = False
+    recipe: dict[str, object] = Field(default_factory=dict)
+
+    if TYPE_CHECKING:  # pydantic does not let a subclass's field override a property
+
+        @property
+        def microbatches(self) -> int:
+            """The number of microbatches per step with which the run starts."""
+
+    @model_validator(mode="after")
+    def _check_workers(self) -> Self:
+        if self.max_workers is not None and self.max_workers < self.min_workers:
+            raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
+        return self
+
+    @property
+    @abstractmethod
+    def approximation(self) -> str | None:
+        """A note for the run's summary on why its results are not bit-identical, or None.
+
+        Only runs that use compression or DiLoCo have such a note.
+        """
+
+    @property
+    def runs_script(self) -> bool:
+        """True if the workers run a user's script, which owns the optimizer and the data."""
+        return self.task == SCRIPT_TASK
+
+    @property
+    def heartbeat_interval(self) -> float:
+        """Seconds between two heartbeats of a worker."""
+        return self.timeout / HEARTBEATS_PER_TIMEOUT
+
+    @property
+    def table_name(self) -> str:
+        """The name of the run's table."""
+        return f"{self.name}{RUN_TABLE_SUFFIX}"
+
+
+class TableRunSpec(RunSpec):
+    """The specification of a run whose weights are in a table, where the shards update them.
+
+    It also has the attributes of `RunSpec`.
+
+    Attributes:
         table: The table that holds the weights.
         staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
         batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
-        elastic_microbatches: True if a BSP step may get another number of microbatches than the table
-            specifies, when workers join or differ in speed. Only for models whose gradient does not
-            depend on the split.
         local_steps: The number of minibatches that one step or push covers.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
@@ -173,31 +266,14 @@ class RunSpec(FrozenModel):
         early_stopping: When to stop before the last epoch.
         untrained_loss: The loss of an untrained model. A training loss far above it means divergence.
         data_fingerprint: A hash of the data set, to check that all workers loaded the same data.
-        workers: The number of workers that could compute for the run when it was submitted.
-        min_workers: The number of workers required to start.
-        max_workers: The most workers that the run gets; None for no limit.
-        min_shards: The number of shards required to start.
-        timeout: ``cluster.timeout``, in seconds.
-        recovery_timeout: ``cluster.recovery_timeout``, in seconds.
-        driver: The (name, incarnation) of the peer that collects the result.
-        tenure: Increases each time another driver takes the run over; 0 for the one that submitted it.
-        pause_timeout: If set, the run pauses while its driver is gone, and is kept for this many
-            seconds. Otherwise it trains on, and is withdrawn after ``recovery_timeout``.
         warm_start: True if the run started from a trained model, which is then validated as epoch 0.
-        resumed: True if the driver uploads the initial weights and state, as from a checkpoint.
         follows: True if the epochs are only a first fit, after which the run learns each file that its
             driver names, until it is stopped.
-        recipe: The workers' configuration; the scheduler and the shards do not read it.
     """
 
-    name: Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
-    attempt: Attempt = 1
-    task: TaskKind = RECIPE_TASK
-    seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     table: TableSpec
     staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4
     batch_size: Count = 128
-    elastic_microbatches: bool = False
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None
@@ -210,24 +286,13 @@ class RunSpec(FrozenModel):
     early_stopping: EarlyStoppingSpec = EarlyStoppingSpec()
     untrained_loss: Annotated[float, Field(ge=0)] | None = None
     data_fingerprint: str = ""
-    workers: Count = 1
-    min_workers: Count = 1
-    max_workers: Count | None = None
-    min_shards: Count = 1
-    timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
-    recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
-    driver: tuple[str, int] | None = None
-    tenure: Attempt = 0
-    pause_timeout: Annotated[float, Field(gt=0)] | None = None
     warm_start: bool = False
-    resumed: bool = False
     follows: bool = False
-    recipe: dict[str, object] = Field(default_factory=dict)
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if self.max_workers is not None and self.max_workers < self.min_workers:
-            raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
+        if self.task == SCRIPT_TASK:
+            raise ValueError(f'the task "{SCRIPT_TASK}" is reserved for `paramserver run`')
         if self.table.rows and (self.mode != "gradient" or self.pretraining or not self.table.size):
             raise ValueError(
                 'sparse tables require mode "gradient", a dense weight, and no pretraining'
@@ -237,7 +302,7 @@ class RunSpec(FrozenModel):
             self.table.consistency != "asp" or not has_optimizer or self.pretraining
         ):
             raise ValueError("diloco requires ASP and a local optimizer, without pretraining")
-        is_plain = self.mode == "gradient" and not self.uses_solver and not self.runs_script
+        is_plain = self.mode == "gradient" and not self.uses_solver
         if self.follows and (
             self.table.consistency != "bsp" or not is_plain or self.early_stopping.max_seconds
         ):
@@ -247,33 +312,21 @@ class RunSpec(FrozenModel):
         return self
 
     @property
-    def approximation(self) -> str | None:
-        """A note for the run's summary on why its results are not bit-identical, or None.
+    def microbatches(self) -> int:
+        """The number of microbatches per step with which the run starts."""
+        return self.table.microbatches
 
-        Only runs that use compression or DiLoCo have such a note.
-        """
+    @property
+    def approximation(self) -> str | None:
+        """Why the run's results are not bit-identical; see `RunSpec.approximation`."""
         if self.diloco is not None:
             return (
                 "DiLoCo is not bit-identical: its rounds depend on timing, and a lost worker takes "
                 "its optimizer state with it"
             )
-        settings = self.recipe.get("settings") if self.runs_script else None
-        if isinstance(settings, dict) and settings.get("mode") == "diloco":
-            return (
-                "DiLoCo is not bit-identical: its result depends on the workers and their shares, "
-                "and a lost worker's examples of the current round are not trained again"
-            )
         if self.table.compression is not None:
-            return (
-                "compression is not bit-identical across clusters and failures: each worker keeps "
-                "its own residual"
-            )
+            return _COMPRESSION_NOTE
         return None
-
-    @property
-    def runs_script(self) -> bool:
-        """True if the workers run a user's script, which owns the optimizer and the data."""
-        return self.task == SCRIPT_TASK
 
     @property
     def mode(self) -> Mode:
@@ -322,15 +375,78 @@ class RunSpec(FrozenModel):
         """True if a solver such as L-BFGS computes the weights from each step's summed gradient."""
         return self.table.combine == "solver"
 
-    @property
-    def heartbeat_interval(self) -> float:
-        """Seconds between two heartbeats of a worker."""
-        return self.timeout / HEARTBEATS_PER_TIMEOUT
+
+class ScriptRunSpec(RunSpec):
+    """The specification of a run of a user's script, in which every worker holds the whole state.
+
+    The script owns the optimizer and the data, so the run learns its numbers of examples, steps and
+    epochs only from the workers' reports. Its ``table`` holds nothing but the script's sparse tables.
+
+    Attributes:
+        microbatches: The number of microbatches per step with which the run starts.
+        compression: How the workers compress what they send to the reducers, if at all.
+        uses_diloco: True if the workers train on their own between rounds of DiLoCo.
+    """
+
+    task: Literal["script"] = SCRIPT_TASK
+    microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1
+    compression: Compression | None = None
+    uses_diloco: bool = False
+
+    # The scheduler still reads these attributes of a table run.
+    staleness: ClassVar = 4
+    batch_size: ClassVar = 128
+    local_steps: ClassVar = 1
+    diloco: ClassVar = None
+    epochs: ClassVar = 5
+    pretraining: ClassVar = ()
+    pretraining_epochs: ClassVar = 0
+    examples: ClassVar = 1
+    test_examples: ClassVar = 0
+    validation_examples: ClassVar = 0
+    early_stopping: ClassVar = EarlyStoppingSpec()
+    untrained_loss: ClassVar = None
+    data_fingerprint: ClassVar = ""
+    warm_start: ClassVar = False
+    follows: ClassVar = False
+    uses_solver: ClassVar = False
+    optimizer: ClassVar = Optimizer()
+    pretraining_layer_at: ClassVar = TableRunSpec.pretraining_layer_at
 
     @property
-    def table_name(self) -> str:
-        """The name of the run's table of weights."""
-        return f"{self.name}{RUN_TABLE_SUFFIX}"
+    def approximation(self) -> str | None:
+        """Why the run's results are not bit-identical; see `RunSpec.approximation`."""
+        if self.uses_diloco:
+            return (
+                "DiLoCo is not bit-identical: its result depends on the workers and their shares, "
+                "and a lost worker's examples of the current round are not trained again"
+            )
+        if self.compression is not None:
+            return _COMPRESSION_NOTE
+        return None
+
+
+def _kind_of(spec: object) -> type[TableRunSpec] | type[ScriptRunSpec]:
+    """Return the class of a specification, or of the document that stores one."""
+    task = spec.get("task") if isinstance(spec, Mapping) else getattr(spec, "task", None)
+    return ScriptRunSpec if task == SCRIPT_TASK else TableRunSpec
+
+
+StoredRunSpec = Annotated[
+    Annotated[TableRunSpec, Tag("TableRunSpec")] | Annotated[ScriptRunSpec, Tag("ScriptRunSpec")],
+    Discriminator(lambda spec: _kind_of(spec).__name__),
+]
+"""The type of a field that stores a specification of either kind in another document."""
+
+
+def parse_run_spec(document: object) -> RunSpec:
+    """Validate an untrusted document as the kind of specification that its ``task`` selects.
+
+    Raises:
+        InvalidDocument: It has an unknown key or an invalid value.
+    """
+    kind: type[RunSpec] = _kind_of(document)
+    return parse_strict(kind, document)
 
 
 class Phase(Enum):

@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from paramserver.config import ITEMSIZE, RunSpec
+from paramserver.config import ITEMSIZE, TableRunSpec
 from paramserver.monitor.planning.timings import CodecTimings, Link, Timings
 from paramserver.monitor.planning.traffic import Cluster, Exchange, exchange_of, total, traffic
 
@@ -127,7 +127,7 @@ class _Pace(NamedTuple):
     examples: float
 
 
-def predict(spec: RunSpec, cluster: Cluster, link: Link, timings: Timings) -> Prediction:
+def predict(spec: TableRunSpec, cluster: Cluster, link: Link, timings: Timings) -> Prediction:
     """Predict the speed of a run without failures.
 
     Args:
@@ -162,7 +162,7 @@ def predict(spec: RunSpec, cluster: Cluster, link: Link, timings: Timings) -> Pr
     )
 
 
-def is_predictable(spec: RunSpec) -> bool:
+def is_predictable(spec: TableRunSpec) -> bool:
     """Return True if the cost model can predict the speed of this run.
 
     The model does not cover sparse tables, solvers, or local steps in SSP and ASP (except DiLoCo).
@@ -175,7 +175,7 @@ class _Costs:
     """Computes the duration of an exchange among ``workers`` workers, with one method for each mode."""
 
     def __init__(
-        self, spec: RunSpec, cluster: Cluster, workers: int, link: Link, timings: Timings
+        self, spec: TableRunSpec, cluster: Cluster, workers: int, link: Link, timings: Timings
     ) -> None:
         link = link._replace(rate=BURST_EFFICIENCY * link.rate)
         self._spec, self._timings, self._link, self._workers = spec, timings, link, workers

@@ -17,7 +17,7 @@ from paramserver.base import (
     content_hash,
     gather_or_cancel,
 )
-from paramserver.config import RunSpec
+from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
 from paramserver.rpc import ConnectionPool, is_local
 from paramserver.training.blobs.messages import (
@@ -52,7 +52,7 @@ class BlobClient:
         transferred: A byte count that grows while downloads make progress.
     """
 
-    spec: RunSpec
+    spec: TableRunSpec
     pool: ConnectionPool
     driver: Callable[[], str | None]
     relay: Callable[[], str]

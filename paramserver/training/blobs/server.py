@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paramserver.base import LONG_POLL_FRACTION, MAX_FAILED_TRANSFERS, MIN_RETRY_DELAY, Backoff
-from paramserver.config import RunSpec
+from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, Unsupported
 from paramserver.rpc import ConnectionPool, Handler, Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
@@ -58,7 +58,7 @@ class BlobServer:
         relay: Returns the address of the run's scheduler.
     """
 
-    spec: RunSpec
+    spec: TableRunSpec
     blobs: Mapping[str, Path]
     pool: ConnectionPool
     relay: Callable[[], str]

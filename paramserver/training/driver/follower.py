@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from paramserver.base import POLL_INTERVAL, Backoff, Notifier, escape_controls
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, Version, open_directory, parse_location
 from paramserver.client import SCHEDULER_UNAVAILABLE
-from paramserver.config import Phase, RunSpec
+from paramserver.config import Phase, TableRunSpec
 from paramserver.errors import Moved, NonFinite, ParamserverError, TryAgain, UserError
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, VersionDone
@@ -67,7 +67,7 @@ class Follower:
     def __init__(
         self,
         plan: Plan[Task],
-        spec: RunSpec,
+        spec: TableRunSpec,
         peer: PeerContext,
         output: Path,
         saver: RunSaver,

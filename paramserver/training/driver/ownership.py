@@ -27,7 +27,7 @@ from pathlib import Path
 from paramserver.base import MAX_RETRY_DELAY
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.cluster import Coordinator, Document, Records
-from paramserver.config import RunSpec, parse_strict
+from paramserver.config import RunSpec, parse_run_spec
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
 from paramserver.scheduler.messages import AwaitDirective
 from paramserver.training.context import PeerContext
@@ -43,7 +43,7 @@ async def read_submitted(records: Records, run: str) -> tuple[Document | None, R
     """Return a run's document in the coordinator, and its specification if that is valid."""
     document = await records.config_document(run)
     try:
-        return document, parse_strict(RunSpec, document.value) if document is not None else None
+        return document, parse_run_spec(document.value) if document is not None else None
     except InvalidDocument:
         return document, None
 

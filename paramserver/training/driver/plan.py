@@ -33,7 +33,7 @@ T = TypeVar("T", bound=Task, covariant=True)
 MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
-    *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco"),
+    *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco", "uses_diloco"),
 )
 """Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
 
@@ -172,12 +172,12 @@ class Plan(Generic[T]):
         if self.resume is None:
             return spec
         old = self.resume.checkpoint.spec
+        batch_size = self.resume.batch_size or int(self.resume.checkpoint.run["batch_size"])
         return old.model_copy(
             update={
-                **{key: getattr(spec, key) for key in MUTABLE_ON_RESUME},
+                **{key: value for key, value in spec if key in MUTABLE_ON_RESUME},
                 "table": _with_optimizers(self.resume.checkpoint, spec.table),
-                "batch_size": self.resume.batch_size
-                or int(self.resume.checkpoint.run["batch_size"]),
+                **({} if old.runs_script else {"batch_size": batch_size}),
                 "attempt": old.attempt + 1,
                 "resumed": True,
                 "driver": None,

@@ -101,7 +101,7 @@ class Collective:
         previous: Collective | None,
         residual: Floats | None,
     ) -> None:
-        lossy = session.spec.table.compression if residual is not None else None
+        lossy = session.spec.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
         self._residual, self._shares = residual, shares
         self._session, self._plan, self._call, self._buffer = session, plan, call, buffer

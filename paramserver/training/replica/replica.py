@@ -134,7 +134,7 @@ class ScriptReplica:
         empty. Workers without microbatches are left out. A collective with ``len(merged)`` parts gives
         one part to each of the listed workers, in order.
         """
-        return merged_shares(self._plan.shares, self.spec.table.microbatches)
+        return merged_shares(self._plan.shares, self.spec.microbatches)
 
     def _shares(self, parts: int) -> Sequence[int]:
         shares = self._plan.shares
@@ -442,7 +442,7 @@ class ScriptReplica:
 
     def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:
         residuals, key = self._residuals, (stream, sizes)
-        if self.spec.table.compression is None or len(self._session.live(self._plan)) == 1:
+        if self.spec.compression is None or len(self._session.live(self._plan)) == 1:
             residuals.clear()
             return None
         residuals[key] = (

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from paramserver.base import POLL_INTERVAL, Backoff, Notifier, cancel_and_wait, new_identity
 from paramserver.cluster import RunEntry
-from paramserver.config import SCRIPT_TASK, RunSpec, WorkerScope
+from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.training.context import PeerContext, wait_for_primaries
 from paramserver.training.replica.interface import StateStore
@@ -80,7 +80,7 @@ class ScriptRole:
         finally:
             await cancel_and_wait(heartbeats)
 
-    async def join(self, store: Callable[[RunSpec], StateStore]) -> ScriptReplica:
+    async def join(self, store: Callable[[ScriptRunSpec], StateStore]) -> ScriptReplica:
         """Wait for the run, join it, and fetch the state to start from. Call this once.
 
         Until it has a state, the worker follows the run from attempt to attempt, and joins again if it
@@ -110,7 +110,7 @@ class ScriptRole:
             await backoff.sleep()
             me = new_identity(me.name)
 
-    async def _next_attempt(self, peer: PeerContext) -> RunSpec:
+    async def _next_attempt(self, peer: PeerContext) -> ScriptRunSpec:
         """Wait until the cluster allots this worker to an attempt of its run that it can reach."""
         name, limit, absent = str(self.scope.run), peer.config.cluster.recovery_timeout, 0.0
         while not self._leaving:

@@ -21,7 +21,7 @@ from paramserver.base import (
     cancel_and_wait,
     precise_clock,
 )
-from paramserver.config import MAX_METRICS, RunSpec
+from paramserver.config import MAX_METRICS, ScriptRunSpec
 from paramserver.errors import Evicted, ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import (
     MAX_RECORDS,
@@ -76,7 +76,7 @@ class Session:
     def __init__(
         self,
         peer: PeerContext,
-        spec: RunSpec,
+        spec: ScriptRunSpec,
         me: PeerId,
         device: str,
         kind: str,

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, TypeVar, cast
 
 from paramserver.base import Floats, Span
 from paramserver.client import TableClient
-from paramserver.config import MAX_WEIGHT, Rows, RunSpec
+from paramserver.config import MAX_WEIGHT, Rows, TableRunSpec
 from paramserver.errors import UserError
 from paramserver.scheduler import Split, evaluation_ranges
 from paramserver.training.feed import FollowCompute
@@ -95,7 +95,7 @@ class ComputeThread:
 
     def __init__(
         self,
-        spec: RunSpec,
+        spec: TableRunSpec,
         compute: Compute,
         executor: Executor,
         reporter: Reporter,

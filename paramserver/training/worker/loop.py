@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import cast
 
 from paramserver.base import LEAVE_TIMEOUT, Backoff, Span, precise_clock, root_cause
-from paramserver.config import RunSpec
+from paramserver.config import TableRunSpec
 from paramserver.errors import (
     BlobUnavailable,
     Evicted,
@@ -59,7 +59,7 @@ class RunWorker:
         shard: The shard of the worker's own peer, if it has one.
     """
 
-    spec: RunSpec
+    spec: TableRunSpec
     reporter: Reporter
     table: WorkerTable
     compute: Compute

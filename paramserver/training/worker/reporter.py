@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId
 from paramserver.client import PushResult
-from paramserver.config import RunSpec
+from paramserver.config import TableRunSpec
 from paramserver.errors import (
     Moved,
     NotReady,
@@ -124,7 +124,7 @@ class Reporter:
         has_reported_work: True once the scheduler has acknowledged completed work.
     """
 
-    spec: RunSpec
+    spec: TableRunSpec
     me: PeerId
     device: str
     kind: str

@@ -19,7 +19,7 @@ from paramserver.base import (
     new_identity,
 )
 from paramserver.cluster import RunEntry
-from paramserver.config import RECIPE_TASK, RunSpec, WorkerScope
+from paramserver.config import RECIPE_TASK, TableRunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.context import PeerContext, run_router, wait_for_primaries
@@ -67,7 +67,7 @@ class WorkerRole:
 
     Args:
         backend: The device and the kind of model that this worker computes with.
-        task: The `RunSpec.task` of the runs that ``backend`` can compute for.
+        task: The `TableRunSpec.task` of the runs that ``backend`` can compute for.
         run: The name of the only run to work for; None for any run of that task.
         exit_on_failure: True if a launcher replaces this worker when a run bans it or a computation
             raises an exception. Otherwise it stays for other runs, unless it is pinned to ``run``.
@@ -233,7 +233,7 @@ class WorkerRole:
             with contextlib.suppress(asyncio.CancelledError, ParamserverError):
                 working.result()
 
-    async def _hand_over(self, peer: PeerContext, spec: RunSpec) -> None:
+    async def _hand_over(self, peer: PeerContext, spec: TableRunSpec) -> None:
         """Leave the run ``spec`` after the current step, because this worker is moving to another run.
 
         Meanwhile, heartbeats tell the next run's scheduler to wait for this worker.
@@ -257,7 +257,11 @@ class WorkerRole:
             await cancel_and_wait(announcing)
 
     async def _work(
-        self, peer: PeerContext, spec: RunSpec, past: _Participation, is_moved: Callable[[], bool]
+        self,
+        peer: PeerContext,
+        spec: TableRunSpec,
+        past: _Participation,
+        is_moved: Callable[[], bool],
     ) -> None:
         """Work on one run until it finishes or this worker has left it.
 
@@ -306,7 +310,7 @@ class WorkerRole:
                 await wait_for_primaries(peer, spec, lambda: self._leaving or is_moved())
 
     async def _build(
-        self, peer: PeerContext, spec: RunSpec, blobs: BlobClient
+        self, peer: PeerContext, spec: TableRunSpec, blobs: BlobClient
     ) -> tuple[Compute, str] | None:
         """Load a run's data and build its model, while heartbeats tell the scheduler the progress.
 
@@ -329,7 +333,9 @@ class WorkerRole:
         finally:
             await cancel_and_wait(heartbeats)
 
-    def _reporter(self, me: PeerId, peer: PeerContext, spec: RunSpec, fingerprint: str) -> Reporter:
+    def _reporter(
+        self, me: PeerId, peer: PeerContext, spec: TableRunSpec, fingerprint: str
+    ) -> Reporter:
         address = partial(peer.runs.address, spec.name)
         kind, host = self._backend.kind, peer.address.rpartition(":")[0]
         return Reporter(spec, me, self.device, kind, fingerprint, peer.pool, address, host)
@@ -344,7 +350,7 @@ class WorkerRole:
             self._idle.notify()
 
 
-async def _decline(spec: RunSpec, reporter: Reporter, error: Exception) -> None:
+async def _decline(spec: TableRunSpec, reporter: Reporter, error: Exception) -> None:
     """Log why this worker cannot work on a run, and tell its scheduler."""
     traceback = None if isinstance(error, ParamserverError | KernelError) else error
     log.error("cannot work on run %s: %s", spec.name, error, exc_info=traceback)
@@ -352,7 +358,7 @@ async def _decline(spec: RunSpec, reporter: Reporter, error: Exception) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _blob_client(peer: PeerContext, spec: RunSpec) -> AsyncIterator[BlobClient]:
+async def _blob_client(peer: PeerContext, spec: TableRunSpec) -> AsyncIterator[BlobClient]:
     """Yield the client of a run's blobs; its downloads fail once the context is left."""
 
     def driver() -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.config import RunSpec
+from paramserver.config import TableRunSpec
 from paramserver.training.worker.compute_thread import ComputeThread
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.reporter import Reporter
@@ -25,7 +25,7 @@ class Trainer:
         stopwatch: Records how the worker spends its time.
     """
 
-    spec: RunSpec
+    spec: TableRunSpec
     reporter: Reporter
     table: WorkerTable
     prefetcher: WeightPrefetcher

@@ -11,7 +11,7 @@ import time
 from collections import Counter, deque
 
 from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import MAX_EPOCHS, RunSpec
+from paramserver.config.spec.run import MAX_EPOCHS, TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import Assign
@@ -60,7 +60,7 @@ class SchedulerWorkload(Contender):
         """Record the workers' reports and warm up."""
         workers, bsp = case.params["workers"], case.params["bsp"]
         table = TableSpec(size=1, consistency="bsp", microbatches=workers)
-        self._spec = RunSpec(
+        self._spec = TableRunSpec(
             name="run",
             table=table if bsp else TableSpec(size=1, consistency="asp"),
             examples=WORK_ITEMS_PER_WORKER * BATCH * workers,
@@ -83,7 +83,7 @@ class SchedulerWorkload(Contender):
         return {"seconds": (time.thread_time() - start) / self._count}
 
 
-def record_reports(spec: RunSpec, workers: int, count: int) -> list[Report]:
+def record_reports(spec: TableRunSpec, workers: int, count: int) -> list[Report]:
     """Simulate workers that join, initialize the weights and complete ``count`` work items."""
     run, reports, steps = Run(spec, 0.0), list[Report](), Counter[PeerId]()
     busy = deque[tuple[PeerId, Work | None]](

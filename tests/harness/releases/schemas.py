@@ -28,7 +28,7 @@ from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.tables import holders
 from paramserver.cluster.coordination import node_data
 from paramserver.cluster.map import ClusterMap
-from paramserver.config import CREDENTIAL_FORMAT, ClientCredential, RunSpec
+from paramserver.config import CREDENTIAL_FORMAT, ClientCredential, ScriptRunSpec, TableRunSpec
 from paramserver.errors import ParamserverError
 from paramserver.rpc.wire import registry
 from paramserver.rpc.wire.frames import FRAME_VERSION, OLDEST_CLIENT_PROTOCOL, PROTOCOL
@@ -64,7 +64,11 @@ STORED: dict[str, dict[str, type]] = {
     saved_map.FORMAT.tag: {"map": ClusterMap},
     holders.FORMAT.tag: {"shard": Holder},
     CREDENTIAL_FORMAT.tag: {"credential": ClientCredential},
-    f"znodes/{node_data.VERSION}": {"map": ClusterMap, "config": RunSpec},
+    f"znodes/{node_data.VERSION}": {
+        "map": ClusterMap,
+        "config": TableRunSpec,
+        "script_config": ScriptRunSpec,
+    },
 }
 """The documents of each stored format."""
 _MISSING = dataclasses.MISSING

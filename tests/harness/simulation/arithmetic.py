@@ -27,7 +27,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.config.spec.rows import Ids
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.dispatch.evaluation import Split
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import (
@@ -64,7 +64,7 @@ Blocking = Generator[asyncio.Future[Any], None, StepResult]
 """A computation that yields each future for which its thread would block."""
 
 
-def counts(spec: RunSpec, weights: Floats) -> Floats:
+def counts(spec: TableRunSpec, weights: Floats) -> Floats:
     """Return how often each element's example was applied, with shape [k, M]."""
     return ((INITIAL_WEIGHT - weights) * spec.batch_size).reshape(-1, spec.examples)
 
@@ -80,7 +80,7 @@ class Arithmetic:
     checks_finite = True
     overlaps_transfers = True
 
-    def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
+    def __init__(self, spec: TableRunSpec, cache: BlobCache) -> None:
         self.max_subtree = 1
         self._sum = np.empty(0, np.float32)
         self._next: tuple[object, ...] = ()  # the microbatch that may be added to `_sum`
@@ -247,7 +247,7 @@ class Arithmetic:
 class RowArithmetic(Arithmetic):
     """The `SparseCompute` of a run with sparse tables. It verifies every row that it reads."""
 
-    def __init__(self, spec: RunSpec, cache: BlobCache) -> None:
+    def __init__(self, spec: TableRunSpec, cache: BlobCache) -> None:
         super().__init__(spec, cache)
         self._ids: dict[str, Ids] = {}
         in_bsp = spec.table.consistency == "bsp"
@@ -315,7 +315,7 @@ class RowArithmetic(Arithmetic):
         return found
 
 
-def row_history(spec: RunSpec, name: str) -> list[rows.Version]:
+def row_history(spec: TableRunSpec, name: str) -> list[rows.Version]:
     """Return a sparse table of a BSP run before each step, and after the last."""
     weight = spec.batch_size * (2 if spec.table.optimizer.learning_rate == WEIGHTED_RATE else 1)
     sizes = spec.examples, spec.batch_size, spec.epochs, weight
@@ -351,7 +351,7 @@ class ArithmeticBackend:
         """Do nothing: there is no device to open."""
 
     def build(
-        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+        self, spec: TableRunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
         """Return the run's exact arithmetic."""
         report("loading data")

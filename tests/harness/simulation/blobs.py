@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from paramserver.base.files import content_hash
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import TryAgain
 from paramserver.training.blobs.client import BlobClient
 from tests.harness.simulation.loop import InvariantViolation, WouldBlock
@@ -24,13 +24,13 @@ class SimulatedData:
     relayed: bool = False
 
     @classmethod
-    def of(cls, spec: RunSpec) -> SimulatedData:
+    def of(cls, spec: TableRunSpec) -> SimulatedData:
         """Return the data that `recipe` put into a run's specification."""
         fields: dict[str, Any] = spec.recipe
         return cls(**fields)
 
     def recipe(self) -> dict[str, object]:
-        """Return the value of ``RunSpec.recipe`` for a run with this data."""
+        """Return the value of ``TableRunSpec.recipe`` for a run with this data."""
         return asdict(self)
 
     def content(self, index: int) -> bytes:
@@ -52,7 +52,7 @@ class SimulatedData:
 class BlobCache:
     """Holds one blob at a time, so that a worker keeps fetching throughout a run."""
 
-    def __init__(self, spec: RunSpec, client: BlobClient) -> None:
+    def __init__(self, spec: TableRunSpec, client: BlobClient) -> None:
         self._data, self._examples, self._client = SimulatedData.of(spec), spec.examples, client
         self._index = -1
         self._download: asyncio.Task[bytearray] | None = None

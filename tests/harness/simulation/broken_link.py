@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 from paramserver.base.identity import Consistency
 from paramserver.cluster.map import ClusterMap
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.cluster import Cluster, Member
@@ -119,7 +119,7 @@ def train_with_broken_link(
     )
     *members, client = cluster.members
     host_of = dict(zip([*cluster.members, cluster.host], [*hosts, case.coordinator], strict=True))
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="run",
         table=TableSpec(
             size=128 * 12,

@@ -17,7 +17,7 @@ from random import Random
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import MODEL_FILE, open_log
 from paramserver.checkpoint.storage.directory import Content
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import BadCheckpoint, LockLost, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
@@ -50,7 +50,7 @@ FAULTS = (*DRIVER_FAULTS, *DRIVER_FAULTS, "kill all", "full disk", "depose", "lo
 class DetachedScenario:
     """A run, whether its submitter drives it at first, and faults as (kind, delay, seconds)."""
 
-    spec: RunSpec
+    spec: TableRunSpec
     attached: bool
     faults: tuple[tuple[str, float, float], ...]
     hosts: str = ""
@@ -112,7 +112,12 @@ class DetachedCluster:
     """Shards with storage, and the drivers that they start."""
 
     def __init__(
-        self, spec: RunSpec, loop: SimulatedLoop, trace: Trace, directory: Path, hosts: str = ""
+        self,
+        spec: TableRunSpec,
+        loop: SimulatedLoop,
+        trace: Trace,
+        directory: Path,
+        hosts: str = "",
     ) -> None:
         self._spec, self._loop, self._directory = spec, loop, directory
         self.cluster = Cluster(
@@ -129,7 +134,7 @@ class DetachedCluster:
         self.cluster.service = self._host
         self.drivers: list[tuple[Member | None, Member]] = []
         """Each driver so far, with its shard; None for the submitter."""
-        self.outcome: tuple[RunSpec, RunDocument] | None = None
+        self.outcome: tuple[TableRunSpec, RunDocument] | None = None
         self.interval = CHECKPOINT_INTERVAL
         self._numbers = itertools.count()
 

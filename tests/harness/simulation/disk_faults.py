@@ -40,7 +40,7 @@ from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
 from paramserver.checkpoint.storage.directory import MARKER, View, marker
 from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.table import TableClient
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import (
@@ -114,7 +114,7 @@ class DiskScenario:
 
     subject: str
     shards: int
-    spec: RunSpec
+    spec: TableRunSpec
     faults: tuple[DiskFault, ...]
     limits: tuple[tuple[str, int], ...] = LIMITS
     hosts: str = ""
@@ -130,7 +130,7 @@ class DiskScenario:
             optimizer=Optimizer(name="sgd", learning_rate=1.0),
             min_slice_bytes=MIN_SLICE_BYTES,
         )
-        spec = RunSpec(
+        spec = TableRunSpec(
             name="run",
             table=draw_rows(rng, table) if rng.random() < 0.7 or rows else table,
             batch_size=8,

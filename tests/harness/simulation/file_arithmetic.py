@@ -15,7 +15,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.config.spec.rows import Ids
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.dispatch.evaluation import Split
 from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, RowReader, StepResult
 
@@ -43,7 +43,7 @@ def _row_gradient(rows: Floats) -> Floats:
 
 
 def expected_model(
-    spec: RunSpec, files: Sequence[tuple[int, int]]
+    spec: TableRunSpec, files: Sequence[tuple[int, int]]
 ) -> tuple[Floats, Floats, list[float]]:
     """Return the weights, the rows and the scores after the files with these numbers and sizes."""
     weights, rows, scores = (
@@ -65,7 +65,7 @@ class FileArithmetic:
 
     checks_finite = True
 
-    def __init__(self, spec: RunSpec) -> None:
+    def __init__(self, spec: TableRunSpec) -> None:
         self._spec, self._file = spec, 0
         self._weights = np.empty(0, np.float32)
         self._ids: dict[str, Ids] = {}

@@ -25,7 +25,7 @@ from paramserver.checkpoint import (
     VersionReader,
     open_log,
 )
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import StorageFailed, UserError
@@ -56,7 +56,7 @@ OWN_FAULTS = ("kill driver", "stop driver", "rollback", "rollback", "feed outage
 class FollowScenario:
     """A cluster, its run, the number and size of each file, and the faults by the file they follow."""
 
-    spec: RunSpec
+    spec: TableRunSpec
     members: tuple[tuple[bool, bool], ...]
     replicas: int
     hosts: str
@@ -78,7 +78,7 @@ class FollowScenario:
             "rows": sparse if rng.random() < 0.5 or rows else {},
             "row_slices": 2,
         }
-        spec = RunSpec(
+        spec = TableRunSpec(
             name="run",
             follows=True,
             table=TableSpec.model_validate(table),
@@ -168,7 +168,9 @@ class FollowedRun:
         excluded: The files that a rollback has excluded, as far as its requester was told.
     """
 
-    def __init__(self, spec: RunSpec, cluster: Cluster, output: Path, events: Counter[str]) -> None:
+    def __init__(
+        self, spec: TableRunSpec, cluster: Cluster, output: Path, events: Counter[str]
+    ) -> None:
         self._spec, self._cluster, self._output, self._events = spec, cluster, output, events
         self.feed, self.excluded = MemoryFeed(), set[str]()
         self.state: RunDocument | None = None
@@ -311,7 +313,7 @@ async def run_follow_scenario(
 
 
 def _check_model(
-    spec: RunSpec, files: Sequence[tuple[int, int]], status: FollowDocument, model: Path
+    spec: TableRunSpec, files: Sequence[tuple[int, int]], status: FollowDocument, model: Path
 ) -> None:
     weights, rows, losses = expected_model(spec, files)
     scores = [(int(one["file"]), one["examples"], one["metrics"]) for one in status["scores"]]

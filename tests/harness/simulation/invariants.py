@@ -11,7 +11,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.cluster.coordination.store.messages import Transact, TransactReply
 from paramserver.cluster.messages import GetMap, GetMapReply
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import RUN_TABLE_SUFFIX
 from paramserver.errors import StepNotOpen
 from paramserver.rpc.wire.messages import Failure
@@ -42,7 +42,7 @@ class InvariantChecker:
         expects_repair: True if the faults leave enough time to replace each lost replica.
     """
 
-    def __init__(self, cluster: Cluster, spec: RunSpec, *, expects_repair: bool) -> None:
+    def __init__(self, cluster: Cluster, spec: TableRunSpec, *, expects_repair: bool) -> None:
         self._cluster = cluster
         self._spec = spec
         self._versions: dict[tuple[int, int], tuple[int, int]] = {}

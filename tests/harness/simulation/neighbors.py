@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from paramserver.base.identity import Consistency
 from paramserver.cluster.map import ClusterMap
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.peer.peer import Peer
 from tests.harness.simulation.arithmetic import DIVERGING_RUN
 from tests.harness.simulation.invariants import check_final_state
@@ -25,7 +25,7 @@ class Neighbor(NamedTuple):
     """A run that is submitted ``at`` seconds after the main run."""
 
     at: float
-    spec: RunSpec
+    spec: TableRunSpec
 
     def __str__(self) -> str:
         spec = self.spec
@@ -33,7 +33,9 @@ class Neighbor(NamedTuple):
         return f"{spec.table.consistency} run {spec.name} with {workers} workers at {self.at:.2f}"
 
 
-def draw_neighbors(rng: Random, main: RunSpec, workers: int, work: float) -> tuple[Neighbor, ...]:
+def draw_neighbors(
+    rng: Random, main: TableRunSpec, workers: int, work: float
+) -> tuple[Neighbor, ...]:
     """Sample runs that fit a cluster of ``workers``, submitted while ``main`` is likely to train."""
     neighbors = []
     for name in rng.sample(("early", "second", "third", DIVERGING_RUN), rng.choice((1, 2, 3))):

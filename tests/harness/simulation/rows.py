@@ -31,7 +31,7 @@ from paramserver.config.spec.rows import (
     keys_of,
     slice_offsets,
 )
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.shard.rows.optimizers import new_records, optimize
 from tests.harness.simulation.loop import InvariantViolation
@@ -185,7 +185,7 @@ def history(
 class Counter:
     """Checks the rows of one sparse table in SSP or ASP against the dense elements of their slices."""
 
-    def __init__(self, spec: RunSpec, table: str) -> None:
+    def __init__(self, spec: TableRunSpec, table: str) -> None:
         self._spec, self._table, self._rows = spec, table, spec.table.rows[table]
         self._initial = initial_rows(self._rows, KEYS)
         self._uses = np.zeros((VOCABULARY, spec.examples))

@@ -8,7 +8,7 @@ from random import Random
 
 from paramserver.base.identity import Consistency
 from paramserver.cluster.leader.admission import checkpoint_bytes, gradient_bytes, table_bytes
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from tests.harness.simulation.arithmetic import LAYERS, MAX_PAUSE, WEIGHTED_RATE
@@ -102,7 +102,7 @@ class Scenario:
     """
 
     members: tuple[tuple[bool, bool], ...]
-    spec: RunSpec
+    spec: TableRunSpec
     work: float
     slow: float
     lossy: float
@@ -263,7 +263,7 @@ def with_hosts(rng: Random, scenario: Scenario) -> Scenario:
     )
 
 
-def _with_state(rng: Random, spec: RunSpec) -> RunSpec:
+def _with_state(rng: Random, spec: TableRunSpec) -> TableRunSpec:
     """Give most BSP runs momentum, and some of them clipping; see `Arithmetic` for why it is exact."""
     table, changes = spec.table, dict[str, object]()
     if not table.has_dense_steps or rng.random() >= MOMENTUM_RATE:
@@ -319,7 +319,7 @@ def generate_dense(rng: Random, seed: int, *, plain: bool) -> Scenario:
 def with_rows(rng: Random, scenario: Scenario) -> Scenario:
     """Give every run sparse tables."""
 
-    def add_rows(spec: RunSpec) -> RunSpec:
+    def add_rows(spec: TableRunSpec) -> TableRunSpec:
         return spec.model_copy(update={"table": draw_rows(rng, spec.table)})
 
     return replace(
@@ -462,7 +462,7 @@ def _draw_scenario(rng: Random) -> Scenario:
     workers = sum(worker for _, worker in members)
     consistency: Consistency = rng.choice(("bsp", "bsp", "ssp", "asp"))
     examples, batch = rng.choice((64, 128)), rng.choice((8, 16))
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="run",
         table=TableSpec(
             size=examples * rng.choice((4, 12, 20)),

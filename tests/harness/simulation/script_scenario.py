@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
-from paramserver.config.spec.run import SCRIPT_TASK, RunSpec
+from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Compression, TableSpec
 from paramserver.scheduler.messages import Place
@@ -47,7 +47,7 @@ class ScriptScenario:
     """
 
     members: tuple[tuple[bool, bool], ...]
-    spec: RunSpec
+    spec: ScriptRunSpec
     steps: int
     work: float
     speeds: tuple[int, ...] = ()
@@ -140,7 +140,7 @@ class ScriptScenario:
     def __str__(self) -> str:
         roles = "".join({(1, 1): "b", (1, 0): "s", (0, 1): "w"}[member] for member in self.members)
         return (
-            f"script {roles}, {self.steps} steps of {self.spec.table.microbatches} microbatches, "
+            f"script {roles}, {self.steps} steps of {self.spec.microbatches} microbatches, "
             f"timeout {self.spec.timeout}, work {self.work}, {self.replicas} replicas, slow "
             f"{self.slow}, lossy {self.lossy}, stops after {self.stops_after}, interrupts "
             f"{self.interrupts}, joins {self.joins}, spoiled {self.spoiled}, main set-up "
@@ -149,7 +149,9 @@ class ScriptScenario:
         )
 
 
-def script_spec(microbatches: int, codec: CodecName | None = None, **settings: object) -> RunSpec:
+def script_spec(
+    microbatches: int, codec: CodecName | None = None, **settings: object
+) -> ScriptRunSpec:
     """Return the specification of a script's run."""
     table = TableSpec(
         size=MIN_SLICE_BYTES,
@@ -158,5 +160,10 @@ def script_spec(microbatches: int, codec: CodecName | None = None, **settings: o
         min_slice_bytes=MIN_SLICE_BYTES,
         compression=codec and Compression(codec=codec, density=0.1),
     )
-    fixed = {"name": "run", "task": SCRIPT_TASK, "examples": 1, "table": table}
-    return RunSpec.model_validate({**fixed, "recovery_timeout": RECOVERY_TIMEOUT, **settings})
+    fixed = {
+        "name": "run",
+        "microbatches": microbatches,
+        "compression": table.compression,
+        "table": table,
+    }
+    return ScriptRunSpec.model_validate({**fixed, "recovery_timeout": RECOVERY_TIMEOUT, **settings})

@@ -31,7 +31,7 @@ from paramserver.base.spans import Span
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, open_log
 from paramserver.config.spec.reduction import children
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.errors import RunEnded, TryAgain, Unreachable, UserError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.messages import Place
@@ -103,7 +103,7 @@ def _export(state: Path, model: Path) -> None:
 class Store:
     """The `StateStore` of one attempt, which calls the driver directly after a delay."""
 
-    def __init__(self, run: ScriptRun, spec: RunSpec) -> None:
+    def __init__(self, run: ScriptRun, spec: ScriptRunSpec) -> None:
         self._run, self._attempt, self._process = run, spec.attempt, run.loop.running()
 
     async def _reach_driver(self) -> Driver:
@@ -279,7 +279,7 @@ class ScriptRun:
             self.crash(self.loop.running().name, seconds=self.scenario.replaced_after)
         if self.scenario.spoiled:
             await self._check_admission(replica, state)
-        if replica.spec.table.compression is not None:
+        if replica.spec.compression is not None:
             await self._compressed(replica, state)
         for sizes in sizes_of(self.scenario.spec.seed, state.step):
             await self._collective(replica, state, sizes)
@@ -397,7 +397,7 @@ class ScriptRun:
             values[0] = np.inf if overflows and total.start == 0 else values[0]
             collective.send(0, values)
             collective.finish([b""] * len(total), 0)
-        (summed,), compression = total.arrays, replica.spec.table.compression
+        (summed,), compression = total.arrays, replica.spec.compression
         assert summed is not None and compression is not None  # noqa: PT018
         error = np.abs(summed / parts - 1).max()
         limit = 100 if compression.codec == "top_k" else 0.5

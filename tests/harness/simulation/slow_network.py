@@ -21,7 +21,7 @@ import numpy as np
 
 from paramserver.base.arrays import Floats
 from paramserver.client.results import PushResult
-from paramserver.config.spec.run import DilocoSpec, RunSpec
+from paramserver.config.spec.run import DilocoSpec, TableRunSpec
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, shadow_bytes
 from paramserver.shard.compression.shadows import NO_SHADOW, Shadow, SliceShadows
 from paramserver.shard.compression.slices import Encoded, SliceCodec
@@ -218,7 +218,9 @@ class Ledger:
         events: Counts the rounds by why they closed.
     """
 
-    def __init__(self, spec: RunSpec, fail: Callable[[str], None], events: Counter[str]) -> None:
+    def __init__(
+        self, spec: TableRunSpec, fail: Callable[[str], None], events: Counter[str]
+    ) -> None:
         self._spec, self._fail, self._events = spec, fail, events
         self._spans = [*map(slice, spec.table.bounds, spec.table.bounds[1:])]
         self._pushes: dict[tuple[PushId, int], Pushed] = {}

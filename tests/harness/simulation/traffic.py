@@ -13,7 +13,7 @@ from unittest import mock
 
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.monitor.planning.traffic import Cost, total
 from paramserver.shard.messages import PushSums
 from tests.harness.simulation import arithmetic
@@ -127,7 +127,7 @@ async def _measure(
     batch_size = 1 << (setup.microbatches - 1).bit_length()
     while batch_size % setup.microbatches and batch_size < 64 * setup.microbatches:
         batch_size *= 2  # the arithmetic needs a power of two, and the model equal microbatches
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="run",
         table=setup.table,
         batch_size=min(batch_size, setup.size),

@@ -19,7 +19,7 @@ from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.client.table import TableClient
 from paramserver.client.vectors import WEIGHTS
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.scheduler.run_document import JournalEvent, RunDocument
 from paramserver.training.context import PeerContext, run_router
 from paramserver.training.driver.driver import Driver
@@ -40,11 +40,11 @@ class NoModel(AssertionError):
 class ArithmeticTask:
     """A task with a fixed specification, whose model file is the flat weight vector."""
 
-    def __init__(self, spec: RunSpec, directory: Path) -> None:
+    def __init__(self, spec: TableRunSpec, directory: Path) -> None:
         self._spec = spec
         self._blobs = SimulatedData.of(spec).write(directory)
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Return the fixed specification."""
         return self._spec
 
@@ -65,7 +65,7 @@ class ArithmeticTask:
         return {}
 
     def solver(
-        self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None
+        self, spec: TableRunSpec, peer: PeerContext, checkpoint: Checkpoint | None
     ) -> RunSolver | None:
         """Return a solver if the run needs one."""
         return SgdSolver(spec, peer) if spec.uses_solver else None
@@ -74,7 +74,7 @@ class ArithmeticTask:
 class SgdSolver:
     """Computes what SGD with learning rate 1 would, using vector operations on the shards."""
 
-    def __init__(self, spec: RunSpec, peer: PeerContext) -> None:
+    def __init__(self, spec: TableRunSpec, peer: PeerContext) -> None:
         self._spec, self._peer = spec, peer
         self.outcome = SolverOutcome()
         self.weights: Floats | None = None
@@ -107,13 +107,13 @@ class SgdSolver:
 class RunOutcome:
     """The last attempt's specification, the final state, weights and rows of a run."""
 
-    spec: RunSpec
+    spec: TableRunSpec
     state: RunDocument
     weights: Floats
     rows: SavedRows
 
     @classmethod
-    def load(cls, spec: RunSpec, state: RunDocument, model: Path) -> RunOutcome:
+    def load(cls, spec: TableRunSpec, state: RunDocument, model: Path) -> RunOutcome:
         """Read the weights and rows from a model file."""
         rows = {
             name: (len(own), own.lookup(IDS))
@@ -135,7 +135,7 @@ class SimulatedRun:
     def __init__(
         self,
         peer: PeerContext,
-        spec: RunSpec,
+        spec: TableRunSpec,
         output: Path,
         interval: float,
         checkpoints: Directory | None = None,
@@ -155,7 +155,7 @@ class SimulatedRun:
         self.events.update({(state["attempt"], event["seq"]): event for event in state["events"]})
 
     @property
-    def spec(self) -> RunSpec:
+    def spec(self) -> TableRunSpec:
         """The specification of the current attempt."""
         return self._driver._spec if self._driver is not None else self._spec
 

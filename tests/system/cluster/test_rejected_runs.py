@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import BadMessage, ParamserverError, UserError
 from paramserver.scheduler.messages import Report
 from paramserver.shard.messages import Pull, Push
@@ -19,7 +19,7 @@ from tests.harness.coordination_clusters import put_config
 
 
 async def test_run_spec_with_unknown_keys_is_rejected_immediately(tmp_path: Path) -> None:
-    class Newer(RunSpec):
+    class Newer(TableRunSpec):
         color: str = "red"
 
     async with cluster(both=1) as running:

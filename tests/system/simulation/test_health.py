@@ -18,7 +18,7 @@ from paramserver.client.connect import Client
 from paramserver.cluster.coordination.store.interface import ANY, Delete, Set
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.cluster.messages import CreateTable
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
@@ -68,7 +68,7 @@ class Lab:
 
     async def train(self, directory: Path) -> asyncio.Task[Any]:
         """Start an endless run "r" that writes a checkpoint every 20 s."""
-        spec = RunSpec(name="r", table=TABLE, examples=64, epochs=100_000, batch_size=8)
+        spec = TableRunSpec(name="r", table=TABLE, examples=64, epochs=100_000, batch_size=8)
         driver = SimulatedRun(await self.cluster.host.running(), spec, directory, 20.0)
         return self.loop.create_task(driver.run(), context=self.cluster.host.process.context.copy())
 

@@ -18,7 +18,7 @@ import pytest
 
 from paramserver.base.arrays import Floats, aligned
 from paramserver.base.wording import suppress_echo
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.shard import memory
 from paramserver.shard.messages import PushSums, StageSums
@@ -75,7 +75,7 @@ def train(
         compression=compression,
         min_slice_bytes=SLICE_BYTES,
     )
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="run",
         table=table,
         batch_size=12,

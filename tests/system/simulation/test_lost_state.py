@@ -13,7 +13,7 @@ import pytest
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.client.table import TableClient
 from paramserver.cluster.history import initial_map
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import RolledBack, TryAgain, UnknownTable, WrongCluster
 from paramserver.peer.peer import Peer
@@ -39,7 +39,7 @@ from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
 CI_SEEDS = 8
 LATE = 3 * RECOVERY_TIMEOUT
-RUN = RunSpec(
+RUN = TableRunSpec(
     name="run",
     table=TableSpec(size=256, optimizer=Optimizer(name="sgd", learning_rate=1.0)),
     batch_size=16,
@@ -367,7 +367,7 @@ def test_table_is_dropped_although_its_shards_are_late() -> None:
     play(script, LostStateScenario())
 
 
-async def train(world: World, spec: RunSpec, directory: Path) -> RunOutcome:
+async def train(world: World, spec: TableRunSpec, directory: Path) -> RunOutcome:
     """Run a new driver to its end."""
     outcomes = []
 

@@ -16,7 +16,7 @@ from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.coordination.store.interface import ANY, Delete, Set
 from paramserver.cluster.leader.service import Leader
 from paramserver.cluster.messages import CreateTable, Probe
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.training.driver.driver import Driver
@@ -77,7 +77,7 @@ class Rollback:
 
     def train(self, name: str, directory: Path, *, epochs: int) -> asyncio.Task[RunOutcome]:
         """Drive a run that needs all workers, and gives up sooner than the leader does."""
-        spec = RunSpec(
+        spec = TableRunSpec(
             name=name,
             table=TableSpec(size=256, optimizer=Optimizer(name="sgd", learning_rate=1.0)),
             batch_size=16,

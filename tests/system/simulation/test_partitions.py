@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from paramserver.cluster.coordination.election import Election
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import Unavailable
@@ -54,7 +54,7 @@ def run_partitioned(
     random.seed(1)
     fabric = Fabric(loop, Trace())
     roles = [role for _, role in machines]
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="r",
         table=TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES),
         examples=64,

@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.messages import CreateTable
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Consistency, Optimizer, TableSpec
 from tests.harness.simulation.cluster import Cluster
@@ -32,7 +32,7 @@ TABLE = TableSpec(
     optimizer=Optimizer(name="sgd", learning_rate=1.0),
     min_slice_bytes=MIN_SLICE_BYTES,
 )
-RUN = RunSpec(name="r", table=TABLE, examples=64, epochs=45, batch_size=8, min_shards=3)
+RUN = TableRunSpec(name="r", table=TABLE, examples=64, epochs=45, batch_size=8, min_shards=3)
 SETTLE_TIMEOUT = 25.0
 Roles = tuple[bool, bool]
 SHARD, WORKER, BOTH = (True, False), (False, True), (True, True)
@@ -103,7 +103,7 @@ class Lab:
         assert leader is not None
         await host.pool.request(leader.address, request, timeout=10.0)
 
-    async def train(self, spec: RunSpec, directory: Path) -> asyncio.Task[RunOutcome]:
+    async def train(self, spec: TableRunSpec, directory: Path) -> asyncio.Task[RunOutcome]:
         driver = SimulatedRun(await self.cluster.host.running(), spec, directory, 1000.0)
         return self.loop.create_task(driver.run(), context=self.cluster.host.process.context.copy())
 
@@ -208,7 +208,7 @@ def test_the_slow_host_stands_in_while_the_others_cannot_reach_each_other(tmp_pa
     simulate([BOTH] * 3, scenario)
 
 
-def endless(consistency: Consistency) -> RunSpec:
+def endless(consistency: Consistency) -> TableRunSpec:
     table = LARGE.model_copy(update={"consistency": consistency})
     return RUN.model_copy(update={"table": table, "epochs": 100_000})
 

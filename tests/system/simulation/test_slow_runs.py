@@ -16,7 +16,7 @@ from paramserver.base.identity import Consistency, PeerId
 from paramserver.client.connect import Client
 from paramserver.client.table import TableClient
 from paramserver.cluster.map_view import RemoteMap
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import DeadlineExceeded, RequestFailed
@@ -62,7 +62,7 @@ def simulate_run(
     """
     loop = SimulatedLoop(1)
     random.seed(1)
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="r",
         table=table,
         examples=64,

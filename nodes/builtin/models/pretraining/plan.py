@@ -159,7 +159,7 @@ class Pretraining:
         return bisect_right(starts, epoch) - 1 if epoch < starts[-1] else None
 
     def layers(self) -> tuple[PretrainedLayer, ...]:
-        """Return the name and epoch count of each pretraining stage, for the run's `RunSpec`."""
+        """Return the name and epoch count of each pretraining stage, for the run's `TableRunSpec`."""
         count = len(self.stages)
         return tuple(
             PretrainedLayer(

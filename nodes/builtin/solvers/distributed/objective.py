@@ -7,7 +7,7 @@ import math
 from typing import TypeVar
 
 from paramserver.client import GRADIENT, SCHEDULER_UNAVAILABLE, WEIGHTS, TableVectors, retry_until
-from paramserver.config import OVERFLOW_LOSS, RunSpec
+from paramserver.config import OVERFLOW_LOSS, TableRunSpec
 from paramserver.rpc import RequestMessage
 from paramserver.scheduler.messages import AwaitStep, SolverStepDone
 from paramserver.training import PeerContext
@@ -55,7 +55,7 @@ class RunObjective:
     """
 
     def __init__(
-        self, spec: RunSpec, peer: PeerContext, vectors: TableVectors, l2: float, step: int
+        self, spec: TableRunSpec, peer: PeerContext, vectors: TableVectors, l2: float, step: int
     ) -> None:
         self._spec = spec
         self._peer = peer

@@ -27,14 +27,14 @@ from nodes.builtin.solvers.stopping import StoppingCriteria, StopReason
 from paramserver.base import Floats
 from paramserver.checkpoint import Checkpoint
 from paramserver.client import WEIGHTS, TableClient, TableVectors
-from paramserver.config import RunSpec
+from paramserver.config import TableRunSpec
 from paramserver.training import PeerContext, SolverOutcome, run_router
 
 UNPENALIZED_SUFFIX = "bias"
 """Tensors whose names end with this are excluded from the L2 penalty."""
 
 
-def pass_budget(spec: RunSpec) -> int:
+def pass_budget(spec: TableRunSpec) -> int:
     """Return the number of objective evaluations that a run's epochs allow."""
     return spec.epochs * -(-spec.examples // spec.batch_size)
 
@@ -50,7 +50,7 @@ class RecipeSolver:
         self,
         train: TrainConfig,
         model: Model,
-        spec: RunSpec,
+        spec: TableRunSpec,
         peer: PeerContext,
         checkpoint: Checkpoint | None,
     ) -> None:

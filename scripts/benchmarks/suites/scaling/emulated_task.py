@@ -19,7 +19,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.identity import new_identity
 from paramserver.checkpoint.runs.saved import Checkpoint
 from paramserver.config.sections import PeerConfig
-from paramserver.config.spec.run import MAX_EXAMPLES, RunSpec
+from paramserver.config.spec.run import MAX_EXAMPLES, TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.peer.peer import Peer
 from paramserver.training.context import PeerContext
@@ -59,7 +59,7 @@ class EmulatedTask:
     microbatches: int | None
     weights: int = WEIGHTS
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Describe the run."""
         table = TableSpec(
             size=self.weights,
@@ -67,7 +67,7 @@ class EmulatedTask:
             consistency="bsp",
             microbatches=microbatches or self.microbatches or workers,
         )
-        return RunSpec(
+        return TableRunSpec(
             name=name,
             table=table,
             epochs=1,
@@ -95,7 +95,7 @@ class EmulatedTask:
         """Return no metrics: there is no test data."""
         return {}
 
-    def solver(self, spec: RunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
+    def solver(self, spec: TableRunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
         """Return None: the shards update the weights."""
 
 
@@ -116,7 +116,7 @@ class EmulatedDevice:
         """Do nothing."""
 
     def build(
-        self, spec: RunSpec, report: ReportActivity, blobs: BlobFetcher
+        self, spec: TableRunSpec, report: ReportActivity, blobs: BlobFetcher
     ) -> tuple[Compute, str]:
         """Return this device."""
         self._size = spec.table.size

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 
 from nodes.run.settings import DilocoConfig
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
@@ -40,7 +40,7 @@ class EmulatedDiloco(EmulatedTask):
 
     local_steps: int = 1
 
-    def spec(self, name: str, workers: int, microbatches: int | None) -> RunSpec:
+    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Describe the run."""
         plain, config = super().spec(name, workers, microbatches), DilocoConfig()
         table = TableSpec(
@@ -49,7 +49,7 @@ class EmulatedDiloco(EmulatedTask):
             consistency="asp",
             min_slice_bytes=MIN_SLICE_BYTES,
         )
-        return RunSpec(
+        return TableRunSpec(
             **plain.model_dump(include={"name", "epochs", "examples", "data_fingerprint"}),
             table=table,
             batch_size=self.batch_size,

@@ -7,11 +7,11 @@ import pytest
 from paramserver.client.routing import find_table
 from paramserver.cluster.client_map import parse_client_map
 from paramserver.cluster.map import ClusterMap, Member, parse_map
-from paramserver.config import RunSpec, TableSpec
+from paramserver.config import TableRunSpec, TableSpec
 from paramserver.errors import VersionMismatch
 
 SHARDS = [Member(name="a", incarnation=1, address="127.0.0.1:1")]
-RUN = RunSpec(name="run", table=TableSpec(size=3), examples=1000)
+RUN = TableRunSpec(name="run", table=TableSpec(size=3), examples=1000)
 MAP = ClusterMap().with_table("old", TableSpec(size=2), SHARDS).with_run(RUN, SHARDS)
 
 

@@ -17,7 +17,7 @@ from paramserver.cluster.history import (
     stamped,
 )
 from paramserver.cluster.map import ClusterMap, Member, read_map
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 
 A, B, C = (Member(name=name, incarnation=1, address=f"{name}:1") for name in "abc")
@@ -72,7 +72,7 @@ def test_merge_keeps_each_sides_creations_moves_and_drops() -> None:
 
 
 def test_run_is_merged_with_its_scheduler() -> None:
-    run = RunSpec(name="r", table=SPEC, examples=10)
+    run = TableRunSpec(name="r", table=SPEC, examples=10)
     held = write(initial_map(), lambda old: old.with_run(run, [A]))
     stored = create(initial_map(held), "t", B)
     for both in (merged(stored, held), merged(held, stored)):

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from paramserver.cluster.leader.service import MAX_TABLES_BYTES
 from paramserver.cluster.map import Chain, ClusterMap, Member, parse_map, read_map, removed_members
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES, slice_bounds
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import InvalidDocument, VersionMismatch
@@ -21,7 +21,7 @@ PEERS = tuple(Member(name=f"peer-{i}", incarnation=i, address=f"h:{i}") for i in
 
 
 def test_map_round_trips_through_json_and_lists_primaries() -> None:
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="r", table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), examples=10
     )
     cluster_map = ClusterMap().with_run(spec, PEERS)
@@ -38,7 +38,7 @@ def test_map_round_trips_through_json_and_lists_primaries() -> None:
 
 
 def test_chains_of_two_runs_change_and_end_independently() -> None:
-    r, s = (RunSpec(name=name, table=TableSpec(size=10), examples=10) for name in "rs")
+    r, s = (TableRunSpec(name=name, table=TableSpec(size=10), examples=10) for name in "rs")
     both = ClusterMap().with_run(r, PEERS, replicas=2).with_run(s, PEERS, replicas=2)
     moved = both.with_chains(
         lambda c: c._replace(members=c.members[1:]) if c.owner == ("run", "s") else c
@@ -68,7 +68,9 @@ def test_removed_members_considers_only_surviving_tables() -> None:
     assert removed_members(cluster_map, recreated) == set()
 
 
-RUN = RunSpec(name="r", table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), examples=10)
+RUN = TableRunSpec(
+    name="r", table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES), examples=10
+)
 VALID = ClusterMap().with_run(RUN, PEERS).dump()
 TABLE = "r/model"
 

@@ -10,13 +10,13 @@ import pytest
 from paramserver.cluster import run_specs
 from paramserver.cluster.coordination.documents import Document
 from paramserver.cluster.run_specs import RunSpecs
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import RunSpec, TableRunSpec, parse_run_spec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import InvalidDocument
 
 
 def document(name: str, version: int, request: str, **changes: Any) -> Document:
-    spec = RunSpec(name=name, table=TableSpec(size=10), examples=10)
+    spec = TableRunSpec(name=name, table=TableSpec(size=10), examples=10)
     return Document({**spec.model_dump(mode="json"), **changes}, version, request, 0)
 
 
@@ -25,13 +25,11 @@ def parsed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the documents that were parsed, in order."""
     names: list[str] = []
 
-    class Counted(RunSpec):
-        @classmethod
-        def model_validate(cls, obj: Any, **more: Any) -> Any:
-            names.append(obj["name"])
-            return RunSpec.model_validate(obj, **more)
+    def parse(config: Any) -> RunSpec:
+        names.append(config["name"])
+        return parse_run_spec(config)
 
-    monkeypatch.setattr(run_specs, "RunSpec", Counted)
+    monkeypatch.setattr(run_specs, "parse_run_spec", parse)
     return names
 
 

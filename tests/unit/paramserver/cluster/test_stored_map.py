@@ -7,14 +7,14 @@ from typing import Any
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.stored_map import StoredMap
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from tests.harness.coordination_clusters import Cluster, run_embedded
 
 SHARDS = [Member(name="a", incarnation=1, address="a:1")]
 DECAYING = Optimizer(learning_rate={"kind": "exponential", "start": 0.1, "factor": 0.9})
-RUN = RunSpec(
+RUN = TableRunSpec(
     name="r",
     table=TableSpec(size=5000, optimizer=DECAYING, min_slice_bytes=MIN_SLICE_BYTES),
     examples=10,

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument
 
 DECAYING = Optimizer(learning_rate={"kind": "cosine", "start": 0.1, "steps": 9})
-SPEC = RunSpec(name="r", table=TableSpec(size=10, optimizer=DECAYING), examples=10).model_dump(
+SPEC = TableRunSpec(name="r", table=TableSpec(size=10, optimizer=DECAYING), examples=10).model_dump(
     mode="json"
 )
 
@@ -33,7 +33,7 @@ def test_unknown_key_is_rejected() -> None:
         InvalidDocument,
         match=r"^table\.optimizer\.learning_rate\.restarts: unknown key .* \(and 3 more\)$",
     ):
-        parse_strict(RunSpec, newer(SPEC))
+        parse_strict(TableRunSpec, newer(SPEC))
 
 
 @pytest.mark.parametrize("learning_rate", [10**400, [[0, 10**400]], float("nan"), "\ud800", None])

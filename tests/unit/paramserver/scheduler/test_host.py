@@ -12,7 +12,7 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import UnknownTable
 from paramserver.scheduler.host import SchedulerHost
@@ -29,7 +29,7 @@ def host_with_reply(answer: dict[str, Any]) -> SchedulerHost:
         async def request(self, *_: object, **__: object) -> Any:
             return SimpleNamespace(state=answer)
 
-    spec = RunSpec(name="r", table=TableSpec(size=10), examples=10)
+    spec = TableRunSpec(name="r", table=TableSpec(size=10), examples=10)
     placed = ClusterMap().with_run(spec, [Member(name="a", incarnation=1, address="a:1")])
     links, view = (Links(), SimpleNamespace(map=placed))
     no: Any = None
@@ -49,7 +49,7 @@ async def test_invalid_summary_returns_none(invalid: dict[str, Any]) -> None:
 
 async def test_requests_reach_the_scheduler_of_the_run_that_they_name() -> None:
     me = Member(name="a", incarnation=1, address="a:1")
-    specs = {name: RunSpec(name=name, table=TableSpec(size=10), examples=10) for name in "rs"}
+    specs = {name: TableRunSpec(name=name, table=TableSpec(size=10), examples=10) for name in "rs"}
     view, no = MapView(), Any
     handlers: dict[type, Any] = {}
 

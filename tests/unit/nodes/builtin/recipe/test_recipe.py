@@ -11,7 +11,7 @@ from nodes.builtin.recipe.config import MAX_BATCH_SIZE, Recipe
 from nodes.builtin.recipe.loading import bundled_recipes, load_recipe
 from nodes.builtin.worker.learner import Learner
 from paramserver.config.loading import list_values
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import ConfigurationError
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of
@@ -268,7 +268,7 @@ def test_mode_decides_where_the_optimizer_runs() -> None:
     for mode in ("gradient", "delta", "average"):
         recipe = load("digits", sets=[f"mode={mode}", *(sets if mode != "gradient" else sets[1:])])
         spec = plan_of(recipe).spec(workers=2, min_workers=2, min_shards=1)
-        assert RunSpec.model_validate(json.loads(spec.model_dump_json())) == spec
+        assert TableRunSpec.model_validate(json.loads(spec.model_dump_json())) == spec
         assert spec.mode == mode
         extra = recipe.train.build_optimizer()
         assert extra.weight_decay == 0.01

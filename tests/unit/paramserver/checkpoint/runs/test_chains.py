@@ -24,7 +24,7 @@ from paramserver.checkpoint.runs.snapshots import Snapshot
 from paramserver.checkpoint.runs.versions import VersionReader
 from paramserver.checkpoint.slices import files
 from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of, merge_blocks
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, TryAgain, UnknownVersion
 from paramserver.scheduler.machine.run import Run
@@ -40,7 +40,7 @@ from tests.harness.checkpoints import DAMAGE, manifest_path
 
 ROWS = RowsSpec(dim=4, admit_after=2, expire_after=8)
 TABLE = TableSpec(size=2, consistency="bsp", rows={"a": ROWS}, row_slices=1)
-SPEC = RunSpec(name="run", examples=100, table=TABLE)
+SPEC = TableRunSpec(name="run", examples=100, table=TABLE)
 
 
 class Trainer:

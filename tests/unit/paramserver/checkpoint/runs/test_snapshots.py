@@ -13,7 +13,7 @@ from paramserver.checkpoint.runs.snapshots import RunSnapshots
 from paramserver.client.routing import Router
 from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import NotReady
 from paramserver.scheduler.messages import SnapshotAt
 from tests.harness.runs import spec
@@ -23,7 +23,7 @@ HOUR = 3600.0
 RUN = spec("bsp", microbatches=1)
 
 
-def router_of(pool: Any, run: RunSpec) -> Router:
+def router_of(pool: Any, run: TableRunSpec) -> Router:
     """Return a router for a run whose slices are all on one shard, which ``pool`` stands in for."""
     view, blocks = MapView(), (Block(run.table.slices, (0,), 1),)
     entry = TableEntry(spec=run.table, attempt=1, blocks=blocks)

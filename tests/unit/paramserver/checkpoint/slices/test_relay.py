@@ -23,7 +23,7 @@ from paramserver.checkpoint.messages import (
 from paramserver.checkpoint.runs.checkpointer import Checkpointer
 from paramserver.checkpoint.runs.snapshots import Snapshot
 from paramserver.checkpoint.slices.relay import SESSION_TIMEOUTS, FileRelay
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadMessage, NotReady, StorageFailed
@@ -34,7 +34,7 @@ from tests.unit.paramserver.checkpoint.runs.test_snapshots import router_of
 TIMEOUT = 0.1
 TRANSFER = ("t", "c")
 TABLE = TableSpec(size=10 * MIN_SLICE_BYTES // 4, min_slice_bytes=MIN_SLICE_BYTES)
-RUN = RunSpec(name="run", examples=1, table=TABLE)
+RUN = TableRunSpec(name="run", examples=1, table=TABLE)
 STORED = [StoredSlice(0, 0, [SliceFile(2, "", 0, 0)] * 2)] * TABLE.slices
 FILES = {(i, n): bytes([i, n]) for i in range(TABLE.slices) for n in range(2)}
 

@@ -12,7 +12,7 @@ from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.view import LeaderView, Registration
 from paramserver.cluster.map import PAUSED, ClusterMap, Member, TableStorage, read_map
-from paramserver.config.spec.run import DilocoSpec, RunSpec, WorkerScope
+from paramserver.config.spec.run import DilocoSpec, TableRunSpec, WorkerScope
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 
 MIB = 1 << 20
@@ -23,7 +23,7 @@ class Cluster:
 
     def __init__(self, workers: int, memory: int | None = None) -> None:
         self.present: dict[str, Registration] = {}
-        self.runs: dict[str, RunSpec] = {}
+        self.runs: dict[str, TableRunSpec] = {}
         self.map = ClusterMap()
         self.join("shard", "shard", memory=memory)
         for index in range(workers):
@@ -44,7 +44,7 @@ class Cluster:
 
     def submit(self, name: str, mib: int = 1, **more: Any) -> None:
         table = TableSpec(size=mib * MIB // 12)  # ASP with SGD: two float32 copies, one checkpoint
-        self.runs[name] = RunSpec(name=name, table=table, examples=1, **more)
+        self.runs[name] = TableRunSpec(name=name, table=table, examples=1, **more)
         self.settle()
 
     def withdraw(self, name: str) -> None:
@@ -124,7 +124,7 @@ def test_views_and_rounds_need_memory() -> None:
     plain = TableSpec(size=MIB // 4)
     compressed = TableSpec(size=MIB // 4, compression=Compression(codec="int8"))
     for name, table, more in ("a", plain, {}), ("b", compressed, {}), ("c", plain, rounds):
-        cluster.runs[name] = RunSpec.model_validate(
+        cluster.runs[name] = TableRunSpec.model_validate(
             {"name": name, "table": table, "examples": 1, **more}
         )
     cluster.settle()
@@ -135,7 +135,7 @@ def test_views_and_rounds_need_memory() -> None:
 def test_steps_between_hosts_need_memory_for_gradients(microbatches: int, needs: str) -> None:
     table = TableSpec(size=MIB // 4, consistency="bsp", microbatches=microbatches)
     cluster = Cluster(1, memory=MIB)
-    cluster.runs["run"] = RunSpec(name="run", table=table, examples=8, batch_size=8)
+    cluster.runs["run"] = TableRunSpec(name="run", table=table, examples=8, batch_size=8)
     cluster.settle()
     assert f"(needs {needs} MiB" in cluster.queue[0][1]
 
@@ -165,7 +165,7 @@ def test_checkpoints_of_runs_and_durable_tables_count_on_their_primaries(
     storage = TableStorage(identity="id", folder="mine", checkpointed=0.0) if durable else None
     entry = placed.tables["mine"].model_copy(update={"storage": storage})
     cluster.map = placed.model_copy(update={"tables": {"mine": entry}})
-    cluster.runs["run"] = RunSpec(name="run", table=adam, examples=1)
+    cluster.runs["run"] = TableRunSpec(name="run", table=adam, examples=1)
     cluster.settle()
     assert f"(needs 7.0 MiB, has {free} MiB)" in cluster.queue[0][1]
 
@@ -175,8 +175,8 @@ def test_runs_with_their_own_workers_do_not_wait_for_the_shared_ones() -> None:
     cluster.submit("first")
     cluster.submit("second")
     for run in "st":
-        cluster.join(f"of-{run}", scope=WorkerScope("script", run))
-        cluster.submit(run, task="script")
+        cluster.join(f"of-{run}", scope=WorkerScope("custom", run))
+        cluster.submit(run, task="custom")
     assert cluster.shares == {"first": ["w0"], "s": ["of-s"], "t": ["of-t"]}
     assert [name for name, *_ in cluster.queue] == ["second"]
 
@@ -208,7 +208,7 @@ def test_worker_that_declined_a_run_is_swapped() -> None:
 
 def test_active_and_queued_runs_are_bounded() -> None:
     cluster = Cluster(MAX_ACTIVE_RUNS + 1)
-    spec = RunSpec(name="r", table=TableSpec(size=1), examples=1)
+    spec = TableRunSpec(name="r", table=TableSpec(size=1), examples=1)
     names = [f"r{index:03}" for index in range(MAX_ACTIVE_RUNS + MAX_QUEUED_RUNS + 1)]
     cluster.runs = {name: spec.model_copy(update={"name": name}) for name in names}
     cluster.settle()

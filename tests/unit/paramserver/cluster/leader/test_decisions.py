@@ -11,7 +11,7 @@ from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.view import LeaderView, Registration
 from paramserver.cluster.map import ClusterMap, Member, QueuedRun
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
-from paramserver.config.spec.run import RunSpec, WorkerScope
+from paramserver.config.spec.run import TableRunSpec, WorkerScope
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import NotReady, Rejected, TableExists
@@ -25,7 +25,7 @@ def present(**roles: str) -> dict[str, Registration]:
     return {name: Registration(member(name), tuple(has.split())) for name, has in roles.items()}
 
 
-RUN = RunSpec(
+RUN = TableRunSpec(
     name="r",
     table=TableSpec(size=100_000, min_slice_bytes=MIN_SLICE_BYTES),
     examples=10,

@@ -14,14 +14,14 @@ from paramserver.cluster.leader.failover import finish_catch_up, remove_unreacha
 from paramserver.cluster.leader.view import LeaderView
 from paramserver.cluster.map import Chain, ClusterMap
 from paramserver.config.spec.rows import RowsSpec
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 from tests.unit.paramserver.cluster.leader.test_scenarios import SLICE, member, registered
 
 A, B, C, D = (member(name, name) for name in "abcd")
 TABLE = TableSpec(size=12 * SLICE, min_slice_bytes=MIN_SLICE_BYTES)
-RUN = RunSpec(name="r", table=TABLE, examples=10)
+RUN = TableRunSpec(name="r", table=TABLE, examples=10)
 
 
 def labeled(view: LeaderView, hosts: Collection[str]) -> LeaderView:

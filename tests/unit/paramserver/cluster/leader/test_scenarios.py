@@ -18,7 +18,7 @@ from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.failover import finish_catch_up, remove_unreachable
 from paramserver.cluster.leader.view import LeaderView, Registration
 from paramserver.cluster.map import Chain, ClusterMap, Member
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 
@@ -61,7 +61,7 @@ def after(view: LeaderView, words: list[str]) -> LeaderView:
     match words:
         case ["shards", *shards, "replicas", replicas, "slices", slices]:
             members = [member(*one.split("@")) for one in shards]
-            spec = RunSpec(
+            spec = TableRunSpec(
                 name="r",
                 table=TableSpec(size=SLICE * int(slices), min_slice_bytes=MIN_SLICE_BYTES),
                 examples=10,

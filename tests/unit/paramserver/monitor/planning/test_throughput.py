@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.config.spec.run import DilocoSpec, RunSpec
+from paramserver.config.spec.run import DilocoSpec, TableRunSpec
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.monitor.planning import throughput
 from paramserver.monitor.planning.throughput import Prediction, predict
@@ -33,16 +33,18 @@ def ideal_transport(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(throughput, "RESTART_TRIPS", 0)
 
 
-def run(table: dict[str, Any], **fields: Any) -> RunSpec:
+def run(table: dict[str, Any], **fields: Any) -> TableRunSpec:
     spec = TableSpec(**{"size": SIZE, "min_slice_bytes": 4096, **table})
-    return RunSpec(name="run", table=spec, batch_size=100, examples=100_000, epochs=1, **fields)
+    return TableRunSpec(
+        name="run", table=spec, batch_size=100, examples=100_000, epochs=1, **fields
+    )
 
 
-def bsp(microbatches: int, **table: Any) -> RunSpec:
+def bsp(microbatches: int, **table: Any) -> TableRunSpec:
     return run({"consistency": "bsp", "microbatches": microbatches, **table})
 
 
-def diloco(steps: int, *, overlap: bool = True) -> RunSpec:
+def diloco(steps: int, *, overlap: bool = True) -> TableRunSpec:
     settings = DilocoSpec(overlap=overlap)
     return run({}, local_steps=steps, local_optimizer=Optimizer(), diloco=settings)
 
@@ -92,7 +94,7 @@ def test_one_machine_only_computes(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_step_and_bottleneck(
-    spec: RunSpec, cluster: Cluster, link: Link, seconds: float, bottleneck: str
+    spec: TableRunSpec, cluster: Cluster, link: Link, seconds: float, bottleneck: str
 ) -> None:
     assert step(predict(spec, cluster, link, TIMINGS)) == (seconds, bottleneck)
 
@@ -106,7 +108,9 @@ def test_step_and_bottleneck(
         (bsp(2, compression=BF16), 1, 0.5 + 0.5),
     ],
 )
-def test_passes_hide_uncompressed_transfers(spec: RunSpec, speed: float, seconds: float) -> None:
+def test_passes_hide_uncompressed_transfers(
+    spec: TableRunSpec, speed: float, seconds: float
+) -> None:
     timings, link = replace(TIMINGS, overlap=0.75), Link(speed * BYTES, 0.0)
     assert step(predict(spec, Cluster(2, 2, 2, True), link, timings))[0] == seconds
 
@@ -118,7 +122,7 @@ def test_slow_codec_is_the_bottleneck() -> None:
 
 
 def test_bytes_are_per_minibatch_in_every_mode() -> None:
-    def arrays(spec: RunSpec, cluster: Cluster) -> Any:
+    def arrays(spec: TableRunSpec, cluster: Cluster) -> Any:
         return pytest.approx(predict(spec, cluster, LINK, TIMINGS).bytes_per_step / BYTES, rel=0.01)
 
     assert arrays(bsp(4), Cluster(4, 4, 2)) == 8 + 1

@@ -18,7 +18,7 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.messages import GetHealthReply
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status import metrics
 from paramserver.monitor.status.document import describe_cluster
@@ -53,7 +53,7 @@ def labeled(**labels: str) -> tuple[tuple[str, str], ...]:
 def run_document() -> dict[str, Any]:
     """Return a real run's document: one worker trained a step, and the other was evicted."""
     run = Run(
-        RunSpec(
+        TableRunSpec(
             name="mnist",
             table=TableSpec(size=10, consistency="bsp", microbatches=2),
             examples=64,

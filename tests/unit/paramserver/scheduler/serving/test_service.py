@@ -12,7 +12,7 @@ from paramserver.base.timing import LONG_POLL_FRACTION
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.map_view import MapView
-from paramserver.config.spec.run import Phase, RunSpec
+from paramserver.config.spec.run import Phase, TableRunSpec
 from paramserver.errors import Evicted, NotReady
 from paramserver.rpc.inprocess import LoopbackChannel
 from paramserver.rpc.pool import ConnectionPool
@@ -45,7 +45,7 @@ ME = Identity("cluster", "scheduler", 1)
 TIMEOUT = 10.0
 
 
-def scheduler(run: RunSpec, successor: PeerId | None = None) -> SchedulerService:
+def scheduler(run: TableRunSpec, successor: PeerId | None = None) -> SchedulerService:
     pool, view = ConnectionPool(TcpNetwork(ME, b"secret")), MapView()
     clock = virtual_loop().time
     replicated = ReplicatedRun(

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.config.spec.run import EarlyStoppingSpec, Phase, RunSpec
+from paramserver.config.spec.run import EarlyStoppingSpec, Phase, TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import Evaluate, Report
@@ -91,7 +91,7 @@ def play(run: Run, loss: float, now: float) -> None:
 
 
 def create_run(**limits: float) -> Run:
-    spec = RunSpec(
+    spec = TableRunSpec(
         name="r",
         table=TableSpec(size=4, consistency="bsp"),
         examples=20,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodes.run.resume import latest
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, UserError
 from paramserver.training.driver.directory import RunDirectory, is_locked
@@ -124,4 +124,4 @@ def test_failure_to_create_the_directory_is_reported(tmp_path: Path, name: str) 
 @pytest.mark.parametrize("recipe", ["digits", ".hidden", "..", "a/b c", ""])
 def test_generated_run_name_is_valid_and_not_hidden(recipe: str) -> None:
     """A leading dot is reserved for incomplete checkpoints."""
-    assert RunSpec(name=new_run_name(recipe), examples=1, table=TableSpec(size=1))
+    assert TableRunSpec(name=new_run_name(recipe), examples=1, table=TableSpec(size=1))

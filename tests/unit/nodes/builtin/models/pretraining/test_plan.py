@@ -15,7 +15,7 @@ from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import ModelError
-from paramserver.config.spec.run import RunSpec
+from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import ConfigurationError
 from tests.harness.cluster import plan_of
@@ -69,8 +69,10 @@ def test_each_stage_trains_one_layer_and_frozen_layers_skip_fine_tuning() -> Non
     assert model.state == 4 * (3 + 2)
 
     table = TableSpec(size=model.size, state=model.state)
-    spec = RunSpec(name="r", table=table, examples=9, epochs=7, pretraining=pretraining.layers())
-    assert RunSpec.model_validate_json(spec.model_dump_json()) == spec
+    spec = TableRunSpec(
+        name="r", table=table, examples=9, epochs=7, pretraining=pretraining.layers()
+    )
+    assert TableRunSpec.model_validate_json(spec.model_dump_json()) == spec
     layer_names = [layer and layer.name for layer in map(spec.pretraining_layer_at, (1, 2, 4, 5))]
     assert layer_names == ["layer 1 of 2 (rbm 64-3)", *["layer 2 of 2 (rbm 3-2)"] * 2, None]
 
