@@ -1,8 +1,10 @@
 """The package's exception hierarchy.
 
     ParamserverError                   exit 1   the run failed
+    ├── Diverged
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
+    │   ├── ModelTooLarge
     │   ├── BadCheckpoint
     │   ├── UnsupportedFormat
     │   ├── UnknownVersion
@@ -19,6 +21,8 @@
     ├── TryAgain                       exit 75  transient failure: start again
     │   ├── Evicted
     │   │   └── Banned
+    │   ├── NoWorkers
+    │   │   └── NoContact
     │   └── SlicesLost
     ├── RunEnded                                a script's worker has no more work
     ├── ProtocolError                           the remote side violated the protocol
@@ -58,8 +62,9 @@
         ├── OutcomeUnknown
         └── SessionExpired
 
-An error is sent to a peer as its ``code`` (the class name), its text and its ``detail`` (a small
-dict). The receiver re-raises it as the same class; see `from_wire`.
+An error's class is its cause, and its text is only for people. The class's name accompanies the text
+wherever an error leaves a process: in a reply, in a run's status and in ``result.json``. The receiver
+raises the same class again; see `from_wire` and `error_class`. A reply also carries the ``detail``.
 """
 
 from __future__ import annotations
@@ -91,9 +96,18 @@ class ParamserverError(Exception):
     def __str__(self) -> str:
         return self.text
 
+    @property
+    def cause(self) -> str:
+        """The name of the error's class, such as "Diverged"."""
+        return type(self).__name__
+
     def copy(self) -> Self:
         """Return a copy without the traceback, which would keep its frames' locals alive."""
         return type(self)(self.text, **self.detail)
+
+
+class Diverged(ParamserverError):
+    """Training has diverged: the loss or a gradient is not finite, or the loss has exploded."""
 
 
 class UserError(ParamserverError):
@@ -104,6 +118,10 @@ class UserError(ParamserverError):
 
 class ConfigurationError(UserError):
     """A configuration key or value is invalid."""
+
+
+class ModelTooLarge(UserError):
+    """A worker or its device has too little memory for the model and its minibatch."""
 
 
 class BadCheckpoint(UserError):
@@ -176,6 +194,14 @@ class Evicted(TryAgain):
 
 class Banned(Evicted):
     """The worker was evicted and must not rejoin, because it was at fault or has been restarted."""
+
+
+class NoWorkers(TryAgain):
+    """A run has had no enabled worker for ``cluster.recovery_timeout`` seconds."""
+
+
+class NoContact(NoWorkers):
+    """No worker has ever reached the run's scheduler."""
 
 
 class SlicesLost(TryAgain):
@@ -372,7 +398,14 @@ def from_wire(code: str, text: str, detail: dict[str, object]) -> ParamserverErr
     return ParamserverError.kinds.get(code, Rejected)(text, **detail)
 
 
-def error_class(exit_code: int) -> type[ParamserverError]:
-    """Return the error class that corresponds to the exit code of a run or process."""
+def error_class(exit_code: int, cause: str | None = None) -> type[ParamserverError]:
+    """Return the class of the error with which a run or a process has failed.
+
+    Args:
+        exit_code: The exit code. It selects a base class if the cause is missing or unknown.
+        cause: The error's `ParamserverError.cause`, which may be from a newer release.
+    """
+    if cause in ParamserverError.kinds:
+        return ParamserverError.kinds[cause]
     classes = {cls.exit_code: cls for cls in (UserError, NotReady, TryAgain)}
     return classes.get(exit_code, ParamserverError)

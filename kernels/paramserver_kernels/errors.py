@@ -5,6 +5,7 @@ KernelError
 ├── MalformedPayload         no codec writes this payload
 ├── HostOutOfMemory          the host cannot allocate memory for an optimizer update
 └── DeviceError              no device, invalid selection, failed build or lost context
+    ├── DeviceOutOfMemory    a buffer does not fit
     └── NoWritableDirectory  no writable directory for the kernel cache
 """
 
@@ -41,6 +42,10 @@ class DeviceError(KernelError):
     def __init__(self, text: str, reason: str = "") -> None:
         super().__init__(text)
         self.reason = reason
+
+
+class DeviceOutOfMemory(DeviceError):
+    """A buffer does not fit on the device, within ``device.memory``, or on the device's host."""
 
 
 class NoWritableDirectory(DeviceError):

@@ -30,7 +30,6 @@ from paramserver.errors import (
     NotReady,
     ParamserverError,
     UserError,
-    error_class,
 )
 from paramserver.monitor import (
     EventLog,
@@ -75,7 +74,7 @@ def record_outcome(result: Result) -> Iterator[None]:
     try:
         yield
     except (ParamserverError, KernelError) as error:
-        result.status, result.error = "failed", str(error)
+        result.fail(error)
         raise
     except Interrupted:
         result.status, result.error = "stopped", STOPPED_EARLY
@@ -260,8 +259,7 @@ class Session(ABC, Generic[T]):
                 await self._train(stream, page)
                 if result.model_file is not None:
                     result.rows = await asyncio.to_thread(_count_rows, self.directory / MODEL_FILE)
-                if result.status == "failed":
-                    raise error_class(result.exit_code)(result.error or "the run failed")
+                result.raise_if_failed()
             except asyncio.CancelledError:
                 if not self._stop_requested:
                     raise
@@ -269,7 +267,7 @@ class Session(ABC, Generic[T]):
                 lost = "stopped immediately, so the last steps are lost"
                 result.status, result.error = "stopped", lost if begun else STOPPED_EARLY
             except Exception as error:  # the status is "done" before the model has been saved
-                result.status, result.error = "failed", str(error) or repr(error)
+                result.fail(error)
                 raise
             finally:
                 if result.status != "done" and self._plan is not None:

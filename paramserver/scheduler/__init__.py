@@ -42,6 +42,5 @@ if TYPE_CHECKING:
         epoch_ends,
     )
     from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
-    from paramserver.scheduler.state.workers import NO_CONTACT
 else:
     __getattr__ = lazy_exports(__name__)

@@ -505,6 +505,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
             applied.
         non_finite_error: Describes a result that was NaN or infinite.
         fatal_error: Why the worker cannot work on this run at all.
+        fatal_cause: The name of the class of that error.
         full_shard: The error with which a shard has refused new rows.
         transient_error: Why its last attempt at a task failed, such as an unreachable shard.
         kind: Device kind. Devices of the same kind produce bit-identical results.
@@ -537,6 +538,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     repeated: Increment = 0
     non_finite_error: str | None = None
     fatal_error: str | None = None
+    fatal_cause: str | None = None
     transient_error: str | None = None
     kind: str = ""
     chain_version: int = 0

@@ -270,11 +270,22 @@ class FollowDocument(TypedDict):
     error: str | None
 
 
+EvictionCause = Literal["failed", "left", "restarting", "not_admitted"]
+"""Why a worker is no longer in a run.
+
+- "failed": it has died, hung or reported an error, or it depended on a worker that has.
+- "left": it has shut down gracefully.
+- "restarting": it starts its script again, to become the main worker.
+- "not_admitted": it has joined a script's run, but does not compute what the others do.
+"""
+
+
 class RunDocument(TypedDict):
     """The status of a run.
 
     Attributes:
         status: "running", "done", "stopped" or "failed".
+        cause: The name of the class of `error`, such as "Diverged".
         epochs: Completed epochs.
         pretraining: Name of the layer being pretrained, or None.
         step: The current BSP step.
@@ -293,7 +304,7 @@ class RunDocument(TypedDict):
         events: The most recent events of this attempt, ordered by sequence number.
         stragglers: Why each straggling worker is making no progress, by name.
         evicted: Why each absent worker was removed from the run, by name.
-        left: The names in `evicted` of the workers that shut down gracefully.
+        eviction_causes: The cause of each entry of `evicted`.
         disabled: The names of the workers that an operator has disabled, present or not.
         deferred: The names of a script's workers that wait to join at the start of the next epoch.
         follow: Set once a follow run has ended its first fit. The totals of epochs and of examples are
@@ -305,6 +316,7 @@ class RunDocument(TypedDict):
     phase: str
     status: str
     error: str | None
+    cause: str | None
     exit_code: int
     consistency: str
     epochs: int
@@ -339,7 +351,7 @@ class RunDocument(TypedDict):
     workers: dict[str, WorkerDocument]
     stragglers: dict[str, str]
     evicted: dict[str, str]
-    left: list[str]
+    eviction_causes: dict[str, EvictionCause]
     disabled: list[str]
     deferred: list[str]
     follow: FollowDocument | None

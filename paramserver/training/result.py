@@ -8,8 +8,9 @@ from typing import Any
 
 from paramserver.base import encode_json, write_atomic
 from paramserver.checkpoint import Checkpoint, ObjectUrl, parse_location
-from paramserver.errors import TryAgain
+from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
 from paramserver.scheduler import RunDocument, TimeBreakdownDocument, Validations
+from paramserver_kernels.errors import KernelError
 
 RESULT_FILE = "result.json"
 
@@ -23,6 +24,8 @@ class Result:
         recipe: Name of its recipe.
         status: "done", "stopped" or "failed"; "detached" if it was handed to a cluster.
         error: Why the run failed, or None.
+        cause: The name of that error's class in `paramserver.errors`, such as "Diverged" or
+            "NoWorkers"; None unless the run failed. Unlike the text, it is stable across releases.
         epochs: Completed epochs.
         steps: Updates applied to the weights.
         examples: Examples trained.
@@ -70,6 +73,7 @@ class Result:
     recipe: str
     status: str = "failed"
     error: str | None = None
+    cause: str | None = None
     epochs: int = 0
     steps: int = 0
     examples: int = 0
@@ -117,7 +121,7 @@ class Result:
     def update(self, run: RunDocument) -> None:
         """Copy the current status of `run` into this result."""
         for key in (
-            *("status", "error", "stopped_because", "epochs", "steps", "examples", "loss"),
+            *("status", "error", "cause", "stopped_because", "epochs", "steps", "examples", "loss"),
             *("repeated_examples", "seconds", "longest_pause", "samples_per_second", "pushes"),
         ):
             setattr(self, key, run[key])
@@ -146,6 +150,31 @@ class Result:
         self.steps, self.examples = saved.progress.steps, saved.progress.examples
         self.loss, self.metrics = saved.progress.last_epoch.restore().mean_loss, dict(version.score)
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
+
+    def fail(self, error: Exception) -> None:
+        """Record that the run has failed with ``error``."""
+        kind: type[ParamserverError] = ParamserverError
+        if isinstance(error, ParamserverError):
+            kind = type(error)
+        elif isinstance(error, KernelError | MemoryError):
+            kind = NotReady
+        self.status = "failed"
+        self.error = str(error) or repr(error)
+        self.cause = kind.__name__
+        self.exit_code = kind.exit_code
+
+    def failed_with(self, kind: type[ParamserverError]) -> bool:
+        """Return True if the run has failed with an error of the class ``kind``, or of a subclass."""
+        return self.status == "failed" and issubclass(error_class(self.exit_code, self.cause), kind)
+
+    def raise_if_failed(self) -> None:
+        """Raise the error with which the run has failed, if it has.
+
+        Raises:
+            ParamserverError: The run has failed. The error has the class that ``cause`` names.
+        """
+        if self.status == "failed":
+            raise error_class(self.exit_code, self.cause)(self.error or "the run failed")
 
     def raise_if_stopped(self) -> None:
         """Raise an error if the run was stopped before it finished.

@@ -33,7 +33,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "checkpoint": {"requested": 0, "number": 0, "directory": None, "error": None},
         "stragglers": {},
         "evicted": {},
-        "left": [],
+        "eviction_causes": {},
         "disabled": [],
         "deferred": [],
         "follow": None,

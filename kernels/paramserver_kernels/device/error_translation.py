@@ -8,7 +8,7 @@ from typing import Any
 import pyopencl as cl
 
 from paramserver_kernels.engine.device_info import DeviceInfo
-from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.errors import DeviceError, DeviceOutOfMemory
 
 MAX_LOG_ERRORS = 3
 """Maximum number of error lines quoted from a build log."""
@@ -57,7 +57,7 @@ def check_events(info: DeviceInfo, action: str, events: Iterable[Any]) -> None:
 
 def _device_error(info: DeviceInfo, action: str, code: int, reason: str) -> DeviceError:
     if code in _OUT_OF_MEMORY:
-        return DeviceError(
+        return DeviceOutOfMemory(
             f"device {info} is out of memory (could not {action}): "
             "use a smaller model or minibatch, or another device"
         )

@@ -11,7 +11,7 @@ import numpy as np
 import pyopencl as cl
 
 from paramserver_kernels.engine.device_info import NVIDIA, DeviceInfo
-from paramserver_kernels.errors import DeviceError
+from paramserver_kernels.errors import DeviceOutOfMemory
 
 
 class DeviceBuffer(cl.Buffer):
@@ -79,9 +79,9 @@ class DeviceMemory:
         if self.allocated + nbytes > self.limit:
             gc.collect()  # frees buffers that are held only by reference cycles
         if self.allocated + nbytes > self.limit:
-            raise DeviceError(self._out_of_memory_message(nbytes))
+            raise DeviceOutOfMemory(self._out_of_memory_message(nbytes))
         if nbytes > self.max_buffer_size:
-            raise DeviceError(
+            raise DeviceOutOfMemory(
                 f"device {self._info} allows at most {self.max_buffer_size:,} bytes per buffer, not "
                 f"{nbytes:,}: use a smaller layer or minibatch, or another device"
             )
@@ -108,7 +108,7 @@ def allocate_host(info: DeviceInfo, nbytes: int) -> np.ndarray:
     try:
         return np.empty(nbytes, np.uint8)
     except (MemoryError, ValueError) as error:
-        raise DeviceError(
+        raise DeviceOutOfMemory(
             f"cannot allocate {nbytes:,} bytes of host memory for transfers to device {info}: "
             "use a smaller minibatch"
         ) from error

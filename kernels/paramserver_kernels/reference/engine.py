@@ -19,7 +19,7 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 from paramserver_kernels.engine.interface import DeviceOptimizer, Engine
 from paramserver_kernels.engine.operation import Operation
 from paramserver_kernels.engine.optimizer import OptimizerSpec, Update
-from paramserver_kernels.errors import DeviceError, KernelError
+from paramserver_kernels.errors import DeviceOutOfMemory, KernelError
 from paramserver_kernels.reference import matmul_conv
 from paramserver_kernels.reference.optimizer import ReferenceOptimizer
 
@@ -139,7 +139,7 @@ class NumpyEngine(Engine):
         try:
             return HostArray(np.empty(shape, dtype))
         except (MemoryError, ValueError) as error:
-            raise DeviceError(
+            raise DeviceOutOfMemory(
                 f"device {self.info} is out of memory ({error}): use a smaller model or minibatch"
             ) from error
 

@@ -17,7 +17,7 @@ from nodes.builtin.worker.sparse_compute import SparseModelCompute
 from paramserver.base import Floats, Span, echo
 from paramserver.checkpoint import BEST_FILE, MappedRows, add_rows, dense_part
 from paramserver.config import Ids
-from paramserver.errors import ParamserverError
+from paramserver.errors import Diverged
 from paramserver.scheduler import evaluation_ranges
 from paramserver.training import Result, read_validation
 from paramserver_kernels.factory import open_engine
@@ -83,6 +83,6 @@ async def _evaluate(
         start, stop = span.start, span.stop
         part = await asyncio.to_thread(compute.evaluate, None if start else weights, start, stop)
         if not part.finite:
-            raise ParamserverError(f"the loss of test rows {start:,} to {stop:,} is not finite")
+            raise Diverged(f"the loss of test rows {start:,} to {stop:,} is not finite")
         payloads.append(part.measured)
     return payloads

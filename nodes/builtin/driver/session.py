@@ -41,6 +41,7 @@ from paramserver.base import echo, pluralize, run_loop, write_atomic
 from paramserver.checkpoint import run_location
 from paramserver.errors import (
     ConfigurationError,
+    Diverged,
     ParamserverError,
     UserError,
 )
@@ -334,8 +335,7 @@ class TrainingSession(Session[RecipeTask]):
 
         task, recipe = plan.task, plan.task.recipe
         await self._connect_and_drive(plan, stream, page)
-        diverged = result.status == "failed" and result.exit_code == ParamserverError.exit_code
-        if diverged and stream.run is not None:
+        if result.failed_with(Diverged) and stream.run is not None:
             found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
             self._remedy = ("--set", found)
             if task.model.sparse_tables and result.error and "train.learning_rate" in result.error:

@@ -27,7 +27,13 @@ from paramserver.checkpoint import (
     open_log,
     refuse_remains,
 )
-from paramserver.errors import BadCheckpoint, ParamserverError, StorageFailed, TryAgain, UserError
+from paramserver.errors import (
+    BadCheckpoint,
+    Diverged,
+    ModelTooLarge,
+    StorageFailed,
+    TryAgain,
+)
 from paramserver.monitor import ProgressDisplay
 from paramserver.peer import partition_cores
 from paramserver.scheduler import RunDocument
@@ -237,7 +243,7 @@ class Attempt(ProgressDisplay):
             )
         if self._error is None:
             raise TryAgain(f"stopped: {result.stopped_because or result.error}")
-        if self._failed_by_its_values(self._error):
+        if isinstance(self._error, Diverged | ModelTooLarge):  # the trial's values are at fault
             return replace(trial, status="failed", error=str(self._error).partition("; kept ")[0])
         raise self._error
 
@@ -247,11 +253,3 @@ class Attempt(ProgressDisplay):
         if self._result.restored_epoch is not None:
             found = read_validation(self.directory / BEST_FILE)
         return dict(found["metrics"]) if found else None
-
-    def _failed_by_its_values(self, error: BaseException) -> bool:
-        """Return True if the run diverged, or its model does not fit on the workers' devices."""
-        if self.run is None or self.run["phase"] != "finished":
-            return False
-        # A worker's error reaches the driver only as text.
-        too_large = isinstance(error, UserError) and "memory" in str(error)
-        return type(error) is ParamserverError or too_large

@@ -22,7 +22,7 @@ from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity,
 from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
 from paramserver.cli import ClusterOptions, ClusterTarget, Json, confirm_deletion, print_result
 from paramserver.config import PeerConfig, RunSpec, parse_strict
-from paramserver.errors import UserError, error_class
+from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode, RunPage
 from paramserver.peer import Peer
 from paramserver.training import LOG_FILE, Result, RunState, StoredRuns, withdraw
@@ -251,8 +251,7 @@ def attach(
         ended = read_result(found, directory)
         for field in fields(result):
             setattr(result, field.name, getattr(ended, field.name))
-        if result.status == "failed":
-            raise error_class(result.exit_code)(result.error or "the run failed")
+        result.raise_if_failed()
 
 
 def _pick_up(

@@ -55,7 +55,7 @@ def decide(view: LeaderView) -> Decision:
     for name, reason in view.invalid_runs.items():
         if name not in view.outcomes:
             error = f"run {name} was rejected: invalid configuration: {reason}"
-            outcome = {"status": "failed", "error": error, "exit_code": UserError.exit_code}
+            outcome = {"status": "failed", "error": error, "cause": UserError.__name__}
             decision.outcomes[name] = outcome
     return decision
 
@@ -215,6 +215,6 @@ def _check_run(view: LeaderView, run: RunEntry) -> Decision:
             f"({held}{', the scheduler' if members[0] == scheduler else ''})"
         )
     error = f"lost {'; '.join(descriptions)}: no other replica exists"
-    code = SlicesLost.exit_code
-    outcome = {"status": "failed", "error": error, "exit_code": code, "attempt": run.attempt}
+    cause = SlicesLost.__name__
+    outcome = {"status": "failed", "error": error, "cause": cause, "attempt": run.attempt}
     return Decision(map=view.map.without_run(run.name), outcomes={run.name: outcome})

@@ -263,7 +263,7 @@ def _wrap(fields: list[Text], width: int) -> list[list[Text]]:
 
 def _workers_text(run: RunDocument) -> Text:
     text = Text(format_workers(run))
-    if evicted := [name for name in run["evicted"] if name not in run["left"]]:
+    if evicted := [name for name, cause in run["eviction_causes"].items() if cause != "left"]:
         text.append(", evicted ")
         text.append(", ".join(evicted), style="yellow")
     return text

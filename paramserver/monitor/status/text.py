@@ -189,7 +189,7 @@ def _worker_problems(state: RunDocument) -> list[str]:
     lines = []
     for label, workers in (("straggler", state["stragglers"]), ("evicted", state["evicted"])):
         for name, reason in sorted(workers.items()):
-            if name in state["left"]:
+            if state["eviction_causes"].get(name) == "left":
                 lines.append(f"  {name} left")
             else:
                 lines.append(f"  {label} {name}: {reason}")

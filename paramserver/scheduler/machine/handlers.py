@@ -7,7 +7,13 @@ from typing import assert_never
 
 from paramserver.base import PeerId, stable_name
 from paramserver.config import Phase
-from paramserver.errors import NotReady, ParamserverError, Rejected, ShardFull, TryAgain, UserError
+from paramserver.errors import (
+    Diverged,
+    NotReady,
+    ParamserverError,
+    Rejected,
+    ShardFull,
+)
 from paramserver.scheduler.machine import controls, review
 from paramserver.scheduler.machine.events import (
     CutOff,
@@ -56,7 +62,7 @@ from paramserver.scheduler.messages import (
     TakeSnapshot,
 )
 from paramserver.scheduler.state.records import MetricSums, Worker
-from paramserver.scheduler.state.workers import GRACEFUL_EXIT
+from paramserver.scheduler.state.workers import FatalError
 
 
 def handle(run: Run, event: Event, now: float) -> list[Instruction]:
@@ -129,7 +135,9 @@ def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
             reason = f"it cannot connect to shard {event.shard}"
             run.evict(PeerId(event.worker, event.incarnation), reason, now)
         case Leave():
-            run.evict(PeerId(event.worker, event.incarnation), GRACEFUL_EXIT, now)
+            run.evict(
+                PeerId(event.worker, event.incarnation), "graceful shutdown", now, cause="left"
+            )
         case EvictionConfirmed():
             run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
         case EvalStatsReceived():
@@ -192,7 +200,7 @@ def _tick(run: Run, now: float) -> None:
         for peer, reason in run.workers.timed_out(now):
             run.evict(peer, reason, now)
     if (error := run.workers.no_workers_error(now)) is not None:
-        run.fail(error, TryAgain.exit_code, now)
+        run.fail(error, now)
     assignment.reassign(run, now)
     assignment.record_stragglers(run, now)
     review.review_speed(run, now)
@@ -285,7 +293,7 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
             f"its data differs from the run's (fingerprint {report.data}, expected "
             f"{run.spec.data_fingerprint}): give every worker the same data"
         )
-        _evict_failed(run, peer, reason, now)
+        _evict_failed(run, peer, FatalError(None, reason), now)
         run.workers.raise_if_evicted(peer)
     return worker
 
@@ -325,9 +333,9 @@ def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
     if report.non_finite_error is not None:
         _record_non_finite(run, worker, report.non_finite_error, now)
     if report.full_shard is not None:
-        run.fail(report.full_shard, ShardFull.exit_code, now)
+        run.fail(ShardFull(report.full_shard), now)
     if report.fatal_error is not None:
-        _evict_failed(run, worker.id, report.fatal_error, now)
+        _evict_failed(run, worker.id, FatalError(report.fatal_cause, report.fatal_error), now)
 
 
 def _record_non_finite(run: Run, worker: Worker, reason: str, now: float) -> None:
@@ -339,13 +347,11 @@ def _record_non_finite(run: Run, worker: Worker, reason: str, now: float) -> Non
     is_repeated = any(name == stable_name(worker.id.name) for *_, name, _ in run.workers.non_finite)
     error = run.workers.record_non_finite(worker, reason, run.statistics, now)
     if run.follow is not None and error is not None:
-        run.fail(
-            f"training on it diverged: {worker.id.name}: {reason}", ParamserverError.exit_code, now
-        )
+        run.fail(Diverged(f"training on it diverged: {worker.id.name}: {reason}"), now)
         return
     run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
     if error is not None:
-        run.fail(error, ParamserverError.exit_code, now)
+        run.fail(Diverged(error), now)
 
 
 def _record_steps(
@@ -358,11 +364,11 @@ def _record_steps(
     run.advance_steps(now, worker)
 
 
-def _evict_failed(run: Run, peer: PeerId, reason: str, now: float) -> None:
+def _evict_failed(run: Run, peer: PeerId, fatal: FatalError, now: float) -> None:
     """Evict a worker after a fatal error, and fail the run if no worker can work on it."""
-    run.evict(peer, reason, now, ban=True)
-    if (error := run.workers.record_fatal_error(peer, reason)) is not None:
-        run.fail(error, UserError.exit_code, now)
+    run.evict(peer, fatal.reason, now, ban=True)
+    if (error := run.workers.record_fatal_error(peer, fatal)) is not None:
+        run.fail(error, now)
 
 
 def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:

@@ -17,7 +17,6 @@ from paramserver.scheduler.run_document import (
     JournalEvent,
     RunDocument,
 )
-from paramserver.scheduler.state.workers import GRACEFUL_EXIT
 
 
 class RunSummary(BaseModel):
@@ -73,13 +72,14 @@ def describe(run: Run, now: float) -> RunDocument:
     seconds = run.seconds(now)
     training = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
     active = {peer.name for peer in run.workers.active}
-    evicted = {p.name: reason for p, reason in run.workers.evicted.items() if p.name not in active}
+    evicted = {p.name: why for p, why in run.workers.evicted.items() if p.name not in active}
     return {
         "run": run.spec.name,
         "attempt": run.spec.attempt,
         "phase": _phase(run).value,
         "status": run.status,
         "error": run.error,
+        "cause": run.cause,
         "exit_code": run.exit_code,
         "consistency": run.spec.table.consistency,
         "epochs": statistics.epochs_done,
@@ -135,8 +135,8 @@ def describe(run: Run, now: float) -> RunDocument:
             for peer, worker in run.workers.active.items()
         },
         "stragglers": stragglers(run, now),
-        "evicted": evicted,
-        "left": [name for name, reason in evicted.items() if reason == GRACEFUL_EXIT],
+        "evicted": {name: str(why) for name, why in evicted.items()},
+        "eviction_causes": {name: why.cause for name, why in evicted.items()},
         "disabled": sorted(run.workers.disabled),
         "deferred": sorted(peer.name for peer in run.replicas.deferred),
         "follow": _describe_follow(run),

@@ -18,7 +18,7 @@ from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
 from paramserver.base import PeerId, report_interval
 from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, RunSpec
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import Diverged, ParamserverError, UserError
 from paramserver.scheduler.advice import learning_rate_setting
 from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
 from paramserver.scheduler.dispatch.ranges import RangeAssigner
@@ -35,13 +35,14 @@ from paramserver.scheduler.machine.saved import (
     SavedValidations,
 )
 from paramserver.scheduler.messages import DataFile, SnapshotAt
+from paramserver.scheduler.run_document import EvictionCause
 from paramserver.scheduler.state.early_stopping import EarlyStopping, divergence
 from paramserver.scheduler.state.follow import FollowState
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
 from paramserver.scheduler.state.statistics import Statistics
-from paramserver.scheduler.state.workers import GRACEFUL_EXIT, Workers
+from paramserver.scheduler.state.workers import Eviction, Workers
 
 _CONFIG = ConfigDict(
     extra="forbid", ser_json_bytes="base64", val_json_bytes="base64", ser_json_inf_nan="constants"
@@ -73,6 +74,7 @@ class Run:
         phase: Current phase.
         status: "running", "done", "stopped" or "failed".
         error: Why the run failed.
+        cause: The name of the class of that error.
         exit_code: Exit code for the driver.
         revision: Incremented on every user-visible change.
         commands: Number of events handled.
@@ -108,6 +110,7 @@ class Run:
     phase: Phase = Phase.INITIALIZE
     status: str = "running"
     error: str | None = None
+    cause: str | None = None
     exit_code: int = 0
     revision: int = 0
     commands: int = 0
@@ -339,7 +342,7 @@ class Run:
             self.statistics, self.journal.epochs, self.spec.untrained_loss, final=final
         )
         if error is not None:
-            self.fail(error, ParamserverError.exit_code, now)
+            self.fail(Diverged(error), now)
         return error is not None
 
     def _continue_training(self, now: float) -> None:
@@ -444,13 +447,13 @@ class Run:
             return
         total, epochs = evaluation.total(), self.statistics.epochs_done
         if not math.isfinite(total.loss) and self.follow is not None:
-            self.fail(f"the model's loss on it is {total.loss}", ParamserverError.exit_code, now)
+            self.fail(Diverged(f"the model's loss on it is {total.loss}"), now)
         elif not math.isfinite(total.loss):
             what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
             pretraining = 0 < epochs <= self.spec.pretraining_epochs
             rate = learning_rate_setting(self.spec, pretraining=pretraining)
             error = f"training diverged: {what}: lower {rate}"
-            self.fail(error, ParamserverError.exit_code, now)
+            self.fail(Diverged(error), now)
         elif evaluation.split == "validation":
             self._record_validation(evaluation.number, total, now)
         else:
@@ -465,7 +468,7 @@ class Run:
     def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
         """Record a validation; if it is the best so far, wait for the driver to save the model."""
         if (error := self.early_stopping.missing_metric(total)) is not None:
-            self.fail(error, UserError.exit_code, now)
+            self.fail(UserError(error), now)
             return
         epochs = self.statistics.epochs_done
         self.statistics.count_validation(total)
@@ -506,10 +509,12 @@ class Run:
             self.ranges.release(worker)
         self.reschedule()
 
-    def fail(self, error: str, exit_code: int, now: float) -> None:
+    def fail(self, error: ParamserverError, now: float) -> None:
         """End the run with an error, unless it has already ended."""
         if not self.finished:
-            self.error, self.exit_code = error, exit_code
+            self.error = error.text
+            self.cause = error.cause
+            self.exit_code = error.exit_code
             self.finish("failed", now)
 
     def stop(self, reason: str, now: float) -> None:
@@ -635,20 +640,28 @@ class Run:
 
     # Eviction
 
-    def evict(self, peer: PeerId, reason: str, now: float, *, ban: bool = False) -> None:
+    def evict(
+        self,
+        peer: PeerId,
+        reason: str,
+        now: float,
+        *,
+        cause: EvictionCause = "failed",
+        ban: bool = False,
+    ) -> None:
         """Remove a failed or departing worker from the run.
 
         Its range of examples is reassigned only after `confirm_eviction`, once the shards reject its
         pushes. The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
         """
-        worker = self.workers.remove(peer, reason, now, ban=ban)
+        worker = self.workers.remove(peer, Eviction(cause, reason), now, ban=ban)
         if worker is None:
             return
         self.reschedule()
         self.instructions.append(EvictWorker(peer, self.workers.eviction_error(peer)))
         self.idle.pop(peer, None)
         self.ranges.bound.waiting.pop(peer, None)
-        if self.spec.diloco is not None and reason != GRACEFUL_EXIT:
+        if self.spec.diloco is not None and cause != "left":
             # Some fragments may have carried any of these examples, even since its last report.
             self.statistics.repeated_examples += sum(len(x.remaining) for x in worker.training)
         self.ranges.withhold(worker)

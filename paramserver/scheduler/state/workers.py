@@ -12,8 +12,9 @@ from paramserver.base import (
     PeerId,
     stable_name,
 )
-from paramserver.errors import Banned, Evicted
+from paramserver.errors import Banned, Evicted, ModelTooLarge, NoContact, NoWorkers, UserError
 from paramserver.scheduler.advice import learning_rate_setting, worker_command
+from paramserver.scheduler.run_document import EvictionCause
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
@@ -23,14 +24,6 @@ DIVERGENCE_WINDOW = 100
 """The run has diverged if two workers report non-finite results within this many steps."""
 MAX_EVICTION_RECORDS = 1024
 """Number of evicted incarnations to remember; older ones have long since exited."""
-GRACEFUL_EXIT = "graceful shutdown"
-"""The eviction reason recorded for a worker that left voluntarily."""
-NOT_ADMITTED = "not admitted: "
-"""The start of the eviction reason of a script's worker that has failed to join the others."""
-NO_CONTACT = "none has reached the run's scheduler"
-"""The cause in the error of a run that never heard from a worker. The driver may know more."""
-
-
 MAX_ACTIVITY_CHARS = 200
 MAX_PREPARATION = 3600.0
 """The most seconds by which preparing workers can extend `recovery_timeout`. The limit is needed
@@ -40,6 +33,27 @@ PREPARING_NOTICE_AFTER = 3.0
 """Seconds that a worker prepares before the journal first mentions it. Later notices come at doubling
 intervals.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class Eviction:
+    """Why a worker was removed from a run. Decisions use ``cause``, and people read ``reason``."""
+
+    cause: EvictionCause
+    reason: str
+
+    def __str__(self) -> str:
+        if self.cause == "not_admitted":
+            return f"not admitted: {self.reason}"
+        return self.reason
+
+
+@dataclass(frozen=True, slots=True)
+class FatalError:
+    """Why a worker cannot work on a run: the cause of its error, if it has sent one, and the text."""
+
+    cause: str | None
+    reason: str
 
 
 @dataclass(slots=True)
@@ -64,7 +78,7 @@ class Workers:
         preparing: Workers that are compiling kernels or loading data, by name.
         last_preparing: Time of the latest heartbeat of any preparing worker.
         by_name: The active incarnation of each worker name.
-        evicted: Eviction reasons, oldest first.
+        evicted: The evictions, oldest first.
         banned: Evicted workers that were at fault and must not rejoin automatically.
         task_seconds: Duration of each worker's last task, by name.
         fatal_errors: Why each failed worker cannot work on this run.
@@ -79,10 +93,10 @@ class Workers:
     preparing: dict[str, Preparation] = field(default_factory=dict)
     last_preparing: float = 0.0
     by_name: dict[str, Peer] = field(default_factory=dict)
-    evicted: dict[Peer, str] = field(default_factory=dict)
+    evicted: dict[Peer, Eviction] = field(default_factory=dict)
     banned: set[Peer] = field(default_factory=set)
     task_seconds: dict[str, float] = field(default_factory=dict)
-    fatal_errors: dict[Peer, str] = field(default_factory=dict)
+    fatal_errors: dict[Peer, FatalError] = field(default_factory=dict)
     non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
     disabled: set[str] = field(default_factory=set)
 
@@ -156,22 +170,21 @@ class Workers:
         rejoined = any(other.name == name for other in self.evicted)
         self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
 
-    def remove(self, peer: PeerId, reason: str, now: float, *, ban: bool) -> Worker | None:
+    def remove(self, peer: PeerId, eviction: Eviction, now: float, *, ban: bool) -> Worker | None:
         """Remove a worker from the active workers, record why, and return its record.
 
         The result is None if the worker was not active. With `ban`, the worker may not rejoin.
         """
         worker = self.active.pop(peer, None)
         if worker is not None:
-            self.evicted[peer] = reason
+            self.evicted[peer] = eviction
             del self.by_name[peer.name]
-            if reason == GRACEFUL_EXIT:
+            if eviction.cause == "left":
                 self.journal.record_worker("left", peer.name, now)
-            elif reason.startswith(NOT_ADMITTED):
-                cause = reason.removeprefix(NOT_ADMITTED)
-                self.journal.record_worker("rejected", peer.name, now, cause)
+            elif eviction.cause == "not_admitted":
+                self.journal.record_worker("rejected", peer.name, now, eviction.reason)
             else:
-                self.journal.record_worker("evicted", peer.name, now, reason)
+                self.journal.record_worker("evicted", peer.name, now, eviction.reason)
             if ban:
                 self.banned.add(peer)
             if len(self.evicted) > MAX_EVICTION_RECORDS:
@@ -256,32 +269,38 @@ class Workers:
         extension = min(max(self.last_preparing - self.empty_since, 0.0), MAX_PREPARATION)
         return self.empty_since + extension + self.spec.recovery_timeout
 
-    def no_workers_error(self, now: float) -> str | None:
-        """Return an error message if the run has had no worker for `recovery_timeout` seconds."""
+    def no_workers_error(self, now: float) -> NoWorkers | None:
+        """Return an error if the run has had no worker for `recovery_timeout` seconds."""
         if now <= self._join_deadline or self.enabled_count:
             return None
-        latest = {peer.name: reason for peer, reason in self.evicted.items()}
+        latest = {peer.name: str(eviction) for peer, eviction in self.evicted.items()}
         latest |= {name: f"still {state.activity}" for name, state in self.preparing.items()}
         latest |= {peer.name: "disabled" for peer in self.active}
         reasons = "; ".join(f"{name}: {reason}" for name, reason in latest.items())
         waited = self._join_deadline - self.empty_since
-        return (
-            f"no worker for {waited:.0f} s ({reasons or NO_CONTACT}): "
-            f"{self._remedy}, or raise cluster.recovery_timeout"
-        )
+        problem = f"no worker for {waited:.0f} s"
+        advice = f"{self._remedy}, or raise cluster.recovery_timeout"
+        if not latest:
+            return NoContact(f"{problem} (none has reached the run's scheduler): {advice}")
+        return NoWorkers(f"{problem} ({reasons}): {advice}")
 
-    def record_fatal_error(self, peer: PeerId, reason: str) -> str | None:
-        """Record why an evicted worker cannot work; return an error message if the run must fail.
+    def record_fatal_error(self, peer: PeerId, error: FatalError) -> UserError | None:
+        """Record why an evicted worker cannot work; return an error if the run must fail.
 
         Other workers may still be loading their data, so the run fails only after as many workers
         as it started with have reported a fatal error.
         """
-        self.fatal_errors[peer] = reason
+        self.fatal_errors[peer] = error
         names = {other.name for other in self.fatal_errors}  # a restarted worker counts once
         if self.active or len(names) < max(self.spec.workers, self.spec.min_workers):
             return None
-        reasons = "; ".join(f"{other.name}: {why}" for other, why in self.fatal_errors.items())
-        return f"no worker can work on this run: {reasons}"
+        reasons = "; ".join(
+            f"{other.name}: {why.reason}" for other, why in self.fatal_errors.items()
+        )
+        text = f"no worker can work on this run: {reasons}"
+        if any(why.cause == ModelTooLarge.__name__ for why in self.fatal_errors.values()):
+            return ModelTooLarge(text)
+        return UserError(text)
 
     def record_non_finite(
         self, worker: Worker, reason: str, statistics: Statistics, now: float

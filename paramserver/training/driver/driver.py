@@ -25,6 +25,8 @@ from paramserver.cluster.messages import Probe
 from paramserver.config import RunSpec
 from paramserver.errors import (
     BadVersion,
+    Diverged,
+    NoContact,
     ParamserverError,
     RequestFailed,
     ShardFull,
@@ -32,10 +34,9 @@ from paramserver.errors import (
     StoreError,
     TryAgain,
     UnknownTable,
-    UserError,
+    error_class,
 )
 from paramserver.scheduler import (
-    NO_CONTACT,
     RunDocument,
     epoch_ends,
     evaluation_ranges,
@@ -195,6 +196,12 @@ class Driver:
         self._stop_reason = reason
         self._arm_stop_timeout()
 
+    @property
+    def _is_starved(self) -> bool:
+        """True if the run has started, but all workers are busy with other runs."""
+        entry = self._peer.view.map.runs.get(self._spec.name)
+        return entry is not None and entry.starved
+
     def _behind_others(self) -> str | None:
         """Describe what this run waits for if other runs are holding it up; otherwise return None."""
         cluster_map, name = self._peer.view.map, self._spec.name
@@ -210,7 +217,7 @@ class Driver:
         reason, last = self._behind_others(), self._announced_wait
         self._announced_wait = reason
         if reason not in (None, last):
-            state = "paused" if reason == STARVED else "queued"
+            state = "paused" if self._is_starved else "queued"
             echo(f"run {self._spec.name} is {state}: waiting for {reason}")
 
     def waits_for(self) -> str | None:
@@ -294,7 +301,7 @@ class Driver:
 
     async def _finish(self, result: Result, state: RunDocument, saver: RunSaver) -> None:
         """Complete the result of a finished run, and save the best weights that it left."""
-        if result.error is not None and NO_CONTACT in result.error:
+        if result.failed_with(NoContact):
             result.error = self._explain_no_contact() or result.error
         if self._solver is not None:
             result.objective, result.loss, reason = self._solver.outcome
@@ -304,7 +311,7 @@ class Driver:
         elif result.steps and result.status != "failed":
             await self._add_test_report(result)
             await self._detect_lost_slices(lambda: saver.save_final(result, self._final_timeout))
-        elif result.exit_code == ParamserverError.exit_code:  # training diverged
+        elif result.failed_with(Diverged):
             fallback = await saver.save_fallback(result)
             advice = f"kept {fallback}" if fallback else "no model was saved before that"
             trained = any(end["pretraining"] is None for end in epoch_ends(state)[:-1])
@@ -332,8 +339,8 @@ class Driver:
 
         That is the case if it failed for lack of workers, or because a shard had no room for more rows.
         """
-        if result.exit_code != ShardFull.exit_code:
-            return result.exit_code == TryAgain.exit_code
+        if not result.failed_with(ShardFull):
+            return result.failed_with(TryAgain)
         # A checkpoint counts as progress, after which a detached run gets more tries.
         return self.plan.resume is None or result.steps > self.plan.resume.checkpoint.run["steps"]
 
@@ -624,8 +631,7 @@ class Driver:
             return
         if outcome is not None and outcome.get("attempt", self._spec.attempt) == self._spec.attempt:
             message = outcome.get("error", "the leader aborted the run: its driver seemed dead")
-            kinds = (e for e in (UserError, SlicesLost) if e.exit_code == outcome.get("exit_code"))
-            raise next(kinds, ParamserverError)(str(message))
+            raise error_class(ParamserverError.exit_code, str(outcome.get("cause")))(str(message))
 
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
         """Record a failed request, and return the time of the first of the consecutive failures.
@@ -637,7 +643,7 @@ class Driver:
         """
         spec, now = self._spec, self._clock.read(self._loop.time())
         since = since if since is not None else now
-        if self._behind_others() not in (None, STARVED):
+        if self._behind_others() is not None and not self._is_starved:
             return now
         self._unreachable |= self.may_have_trained if self.stopping else self.started
         elapsed = now - since

@@ -22,7 +22,7 @@ from paramserver.base import POLL_INTERVAL, Backoff, Notifier, escape_controls
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, Version, open_directory, parse_location
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.config import Phase, TableRunSpec
-from paramserver.errors import Moved, NonFinite, ParamserverError, TryAgain, UserError
+from paramserver.errors import Diverged, Moved, NonFinite, ParamserverError, TryAgain, UserError
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, VersionDone
 from paramserver.training.context import PeerContext
@@ -99,7 +99,7 @@ class Follower:
         """
         self._state = state
         self._changes.notify()
-        if state["exit_code"] == ParamserverError.exit_code and self._file is not None:
+        if state["cause"] == Diverged.__name__ and self._file is not None:
             await self._quarantine(self._file, str(state["error"]))
 
     async def run(self) -> None:

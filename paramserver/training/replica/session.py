@@ -307,7 +307,7 @@ class Session:
         await self.flush()
         text = " ".join(str(reason).split()).encode(errors="replace").decode()[:MAX_ERROR_CHARS]
         if outcome is None:
-            self._reporter.pending.fatal_error = text
+            self._reporter.pending.record_fatal_error(reason)
         else:
             self.news.update(outcome=outcome, reason=text)
         await self.flush()

@@ -148,7 +148,7 @@ class RunWorker:
                     self._missed_data = self._thread.data
                     self._prefetcher.invalidate()
                     continue
-                self.reporter.pending.fatal_error = str(error)[:MAX_ERROR_CHARS]
+                self.reporter.pending.record_fatal_error(error)
                 await self._send_final_report()
                 raise
 

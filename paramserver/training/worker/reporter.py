@@ -13,6 +13,7 @@ from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId
 from paramserver.client import PushResult
 from paramserver.config import TableRunSpec
 from paramserver.errors import (
+    ModelTooLarge,
     Moved,
     NotReady,
     ParamserverError,
@@ -41,6 +42,7 @@ from paramserver.scheduler.messages import (
     VersionStaleness,
     Work,
 )
+from paramserver_kernels.errors import DeviceOutOfMemory, HostOutOfMemory
 
 A = TypeVar("A")
 
@@ -71,9 +73,19 @@ class PendingReport:
     non_finite_error: str | None = None
     transient_error: str | None = None
     fatal_error: str | None = None
+    fatal_cause: str | None = None
     sync: SyncProgress | None = None
     full_shard: str | None = None
     replica: ReplicaProgress | None = None
+
+    def record_fatal_error(self, error: Exception) -> None:
+        """Record for the next report that ``error`` keeps this worker from working on the run."""
+        line = " ".join(str(error).split()) or type(error).__name__
+        self.fatal_error = line.encode(errors="replace").decode()[:MAX_ERROR_CHARS]
+        if isinstance(error, MemoryError | DeviceOutOfMemory | HostOutOfMemory):
+            self.fatal_cause = ModelTooLarge.__name__
+        elif isinstance(error, ParamserverError):
+            self.fatal_cause = error.cause
 
     def range_done(self, done: RangeDone, chain_version: int) -> None:
         """Record for the next report that the examples in ``done`` have been trained and pushed.
@@ -253,10 +265,9 @@ class Reporter:
                     raise
                 log.debug("heartbeat rejected: %s", error)  # the first report handles the cause
 
-    async def decline(self, reason: str) -> None:
+    async def decline(self, reason: Exception) -> None:
         """Tell the scheduler why this worker cannot train, retrying `DECLINE_ATTEMPTS` times."""
-        reason = " ".join(reason.split()).encode(errors="replace").decode()
-        self.pending.fatal_error = reason[:MAX_ERROR_CHARS]
+        self.pending.record_fatal_error(reason)
         for _ in range(DECLINE_ATTEMPTS):
             try:
                 await self.report(wants_work=False)

@@ -354,7 +354,7 @@ async def _decline(spec: TableRunSpec, reporter: Reporter, error: Exception) -> 
     """Log why this worker cannot work on a run, and tell its scheduler."""
     traceback = None if isinstance(error, ParamserverError | KernelError) else error
     log.error("cannot work on run %s: %s", spec.name, error, exc_info=traceback)
-    await reporter.decline(str(error) or type(error).__name__)
+    await reporter.decline(error)
 
 
 @contextlib.asynccontextmanager

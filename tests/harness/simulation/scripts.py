@@ -36,7 +36,6 @@ from paramserver.errors import RunEnded, TryAgain, Unreachable, UserError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.messages import Place
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.scheduler.state.workers import NOT_ADMITTED
 from paramserver.training.driver.driver import Driver
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.restarts import drive
@@ -497,6 +496,6 @@ def _check(run: ScriptRun, final: State) -> None:
         raise InvariantViolation(f"the scheduler has counted {counted}")
     is_quiet = not (run.faults or scenario.lossy) and scenario.stops_after is None
     attempts = 1 if scenario.rolls_back_in is None else 2
-    evicted = {name for name, why in state["evicted"].items() if not why.startswith(NOT_ADMITTED)}
+    evicted = {name for name, why in state["eviction_causes"].items() if why != "not_admitted"}
     if is_quiet and (state["attempt"] != attempts or evicted - run.expelled):
         raise InvariantViolation(f"attempt {state['attempt']} has evicted {state['evicted']}")

@@ -85,7 +85,9 @@ async def test_runs_share_the_workers_and_a_diverging_one_changes_no_other(tmp_p
         tasks["run-1"] = runs.submit(running, "run-1", recipes["run-1"])
         await until(lambda: [len(runs.workers(name)) for name in tasks] == [2, 2])
         assert runs.workers("run-0") | runs.workers("run-1") == set(names)
-        assert sorted(runs.states["run-0"]["left"]) == sorted(runs.workers("run-1"))
+        assert runs.states["run-0"]["eviction_causes"] == dict.fromkeys(
+            runs.workers("run-1"), "left"
+        )
         tasks["run-2"] = runs.submit(running, "run-2", recipes["run-2"])
         await until(lambda: bool(runs.workers("run-2")))
         diverging = recipe_of(train__learning_rate=1e30, train__microbatches=1)
@@ -96,7 +98,7 @@ async def test_runs_share_the_workers_and_a_diverging_one_changes_no_other(tmp_p
         for name, task in tasks.items():
             result, weights = await task
             assert result.status == "done"
-            assert set(runs.states[name]["evicted"]) == set(runs.states[name]["left"])
+            assert set(runs.states[name]["eviction_causes"].values()) <= {"left"}
             np.testing.assert_array_equal(weights, train_reference(recipes[name], 4, "numpy"))
 
 

@@ -114,6 +114,7 @@ def document() -> dict[str, Any]:
             "phase": "train",
             "status": "running",
             "error": None,
+            "cause": None,
             "exit_code": 0,
             "consistency": "ssp",
             "epochs": 3,
@@ -160,7 +161,7 @@ def document() -> dict[str, Any]:
             },
             "stragglers": {"peer-1": "no progress for 10.1 s"},
             "evicted": {"peer-10": "no heartbeat for 7.1 s", "peer-3": "told to leave"},
-            "left": ["peer-3"],
+            "eviction_causes": {"peer-3": "left"},
             "waits_for": None,
             "validation": {
                 "last": {

@@ -219,7 +219,7 @@ function renderCharts(charts) {
 // Renders the active workers with their states, followed by those that left or were evicted.
 function renderWorkers(run, status) {
   const stragglers = map(run.stragglers);
-  const left = new Set(list(run.left));
+  const causes = map(run.eviction_causes);
   const disabled = new Set(list(run.disabled));
   const working = entries(run.workers).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
@@ -232,7 +232,7 @@ function renderWorkers(run, status) {
   const absent = Object.entries(map(run.evicted)).map(([name, reason]) => ({
     name,
     worker: {},
-    state: (disabled.has(name) ? "disabled, " : "") + (left.has(name) ? "left" : `evicted: ${text(reason)}`),
+    state: (disabled.has(name) ? "disabled, " : "") + (causes[name] === "left" ? "left" : `evicted: ${text(reason)}`),
   }));
   table(
     "workers",

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
-from paramserver.errors import TryAgain, UserError
+from paramserver.errors import SlicesLost, UserError
 from paramserver.scheduler.dispatch.replicas import PATIENCE
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.machine.script import succession
@@ -24,7 +24,6 @@ from paramserver.scheduler.messages import (
 )
 from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.records import MetricSums, Worker
-from paramserver.scheduler.state.workers import GRACEFUL_EXIT, NOT_ADMITTED
 
 RESTARTING = "it starts its script again to become the main worker"
 
@@ -80,14 +79,14 @@ def _record_outcome(run: Run, peer: PeerId, progress: ReplicaProgress, now: floa
     group = run.replicas
     assert group.plan is not None
     if progress.outcome == "left":
-        run.evict(peer, GRACEFUL_EXIT, now)
+        run.evict(peer, "graceful shutdown", now, cause="left")
     elif progress.outcome == "restarting":
-        run.evict(peer, RESTARTING, now)
+        run.evict(peer, RESTARTING, now, cause="restarting")
         if group.vacancy is not None:
             group.vacancy.since = now
     elif progress.outcome in ("deferred", "turned_away"):
         group.has_rejected = True
-        run.evict(peer, NOT_ADMITTED + progress.reason, now)
+        run.evict(peer, progress.reason, now, cause="not_admitted")
         if progress.outcome == "turned_away" and peer == group.plan.main:
             succession.give_up(run, f"{peer.name} was not admitted", now)
     elif progress.outcome == "lost":
@@ -161,10 +160,11 @@ def follow_workers(run: Run, now: float) -> None:
     elif run.stop_reason is not None:
         run.finish("stopped", now)
     elif (error := workers.fatal_errors.get(oldest)) is not None:
-        run.fail(f"{oldest.name}: {error}", UserError.exit_code, now)
-    elif (reason := workers.evicted.get(oldest, "evicted")) == RESTARTING:
-        _lose(run, f"{oldest.name} has saved the state, and {reason}", now)
+        run.fail(UserError(f"{oldest.name}: {error.reason}"), now)
+    elif oldest in workers.evicted and workers.evicted[oldest].cause == "restarting":
+        _lose(run, f"{oldest.name} has saved the state, and {RESTARTING}", now)
     else:
+        reason = workers.evicted.get(oldest, "evicted")
         _lose(run, f"no worker with the script's state is left ({oldest.name}: {reason})", now)
 
 
@@ -214,7 +214,7 @@ def _choose_founder(run: Run, arrived: list[Worker], now: float) -> Worker | Non
             return None
     if not able:
         for worker in arrived:
-            run.evict(worker.id, RESTARTING, now)
+            run.evict(worker.id, RESTARTING, now, cause="restarting")
         return None
     return min(preferred or able, key=lambda w: (w.is_doubtful, not progress[w.id].near_driver))
 
@@ -226,7 +226,7 @@ def _evict_joiners(run: Run, reason: str, now: float) -> None:
 
 def _lose(run: Run, error: str, now: float) -> None:
     run.replicas.lost = True
-    run.fail(error, TryAgain.exit_code, now)
+    run.fail(SlicesLost(error), now)
 
 
 def tick(run: Run, now: float) -> None:

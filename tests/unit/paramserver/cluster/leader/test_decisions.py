@@ -161,15 +161,18 @@ def test_lost_shard_fails_the_run_and_is_named_in_the_error() -> None:
     waiting = LeaderView(present(a="shard worker"), cluster_map, runs, quiesced=False)
     assert decide(waiting).map is None
     assert decide(replace(waiting, removed=frozenset({("b", 2)}))).map is None
-    assert decide(replace(waiting, removed=frozenset({("b", 1)}))).outcomes["r"]["exit_code"] == 75
+    assert (
+        decide(replace(waiting, removed=frozenset({("b", 1)}))).outcomes["r"]["cause"]
+        == "SlicesLost"
+    )
     suspecting = replace(waiting, quiesced=True, suspects=frozenset({("b", 1)}))
     assert decide(suspecting).outcomes == {}
-    assert decide(replace(suspecting, suspects=frozenset())).outcomes["r"]["exit_code"] == 75
+    assert decide(replace(suspecting, suspects=frozenset())).outcomes["r"]["cause"] == "SlicesLost"
     decision = decide(LeaderView(present(a="shard worker"), cluster_map, runs))
     assert decision.map is not None
     assert decision.map.default_run is None
     outcome = decision.outcomes["r"]
-    assert outcome["exit_code"] == 75
+    assert outcome["cause"] == "SlicesLost"
     assert "lost b at b:7000 (8 of 16 slices)" in outcome["error"]
 
 
@@ -190,7 +193,7 @@ def test_invalid_run_is_rejected_once_and_others_continue() -> None:
     assert decision.outcomes["s"] == {
         "status": "failed",
         "error": "run s was rejected: invalid configuration: colour: unknown key",
-        "exit_code": 2,
+        "cause": "UserError",
     }
     reported = decide(replace(view, outcomes=frozenset({"s"})))
     assert (reported.outcomes, reported.expired_outcomes) == ({}, []), (

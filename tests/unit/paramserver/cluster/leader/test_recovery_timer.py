@@ -40,7 +40,7 @@ def test_timer_restarts_when_the_peer_returns() -> None:
 def test_peer_confirmed_dead_is_not_awaited() -> None:
     awaited = RecoveryTimer(0.0, 60.0).awaited_peers(ALONE, 1.0)
     dead = replace(ALONE, awaited=awaited, removed=frozenset({B}))
-    assert decide(dead).outcomes["r"]["exit_code"] == 75
+    assert decide(dead).outcomes["r"]["cause"] == "SlicesLost"
 
 
 def test_leader_pause_does_not_count_toward_the_timeout() -> None:

@@ -144,7 +144,10 @@ def test_a_slow_run_does_not_show_a_speed_of_zero() -> None:
 
 def test_bar_fits_and_fills_the_width() -> None:
     content = _Content()
-    content.run = state(evicted={"worker-2": "gone", "drained": "shutdown"}, left=["drained"])
+    content.run = state(
+        evicted={"worker-2": "gone", "drained": "shutdown"},
+        eviction_causes={"worker-2": "failed", "drained": "left"},
+    )
     narrow, wide = render(content, 80), render(content, 120)
     assert narrow[0].startswith("  epoch 3/30  ━━")
     assert narrow[0].rstrip().endswith("  6%  step 1,234  0:56 left")

@@ -124,7 +124,9 @@ def test_driver_and_drained_peers_are_marked() -> None:
 
 def test_run_without_workers_says_where_they_went_and_that_it_waits() -> None:
     evicted = {"a": "graceful shutdown", "b": "no heartbeat"}
-    run = state(run="r", workers={}, evicted=evicted, left=["a"], waits_for="a worker")
+    run = state(
+        run="r", workers={}, evicted=evicted, eviction_causes={"a": "left"}, waits_for="a worker"
+    )
     assert lines_of(run=run)[3:] == [
         "  a left",
         "  evicted b: no heartbeat",

@@ -237,7 +237,7 @@ def test_assignment_is_revoked_only_if_a_worker_is_idle() -> None:
     complete_task(run, A, 20.0)
     assert request_work(run, A, 20.0) is None
     assert set(reassign(run, 20.0)) == {B}
-    assert "no answer from shard-1" in run.workers.evicted[B]
+    assert "no answer from shard-1" in run.workers.evicted[B].reason
     assert list(run.ranges.withheld) == [B]
     run.confirm_eviction(B, -1)
     assert isinstance(request_work(run, A, 20.0), TrainRange)

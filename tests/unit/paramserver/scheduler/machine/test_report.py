@@ -11,7 +11,6 @@ from paramserver.errors import Rejected
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.messages import SetBatchSize
-from paramserver.scheduler.state.workers import GRACEFUL_EXIT
 from tests.harness.runs import A, B, apply_event, report, spec, start_run
 from tests.unit.paramserver.scheduler.machine.test_assignment import complete_task
 
@@ -20,10 +19,10 @@ def test_status_distinguishes_graceful_exit_from_eviction() -> None:
     run = Run(spec(recovery_timeout=60.0), 0.0)
     start_run(run, A, B)
     apply_event(run, report(PeerId("c", 1)), 1.0)
-    run.evict(B, GRACEFUL_EXIT, 2.0)
+    run.evict(B, "graceful shutdown", 2.0, cause="left")
     run.evict(PeerId("c", 1), "no heartbeat for 7.1 s", 3.0)
     state = describe(run, 3.0)
-    assert state["left"] == ["b"]
+    assert state["eviction_causes"] == {"b": "left", "c": "failed"}
     assert list(state["evicted"]) == ["b", "c"]
     assert state["waits_for"] is None
     assert [event["message"] for event in state["events"]][-3:] == [

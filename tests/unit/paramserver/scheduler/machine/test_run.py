@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import Phase
 from paramserver.config.spec.window import Window
-from paramserver.errors import Evicted
+from paramserver.errors import Evicted, SlicesLost
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import PermitPull, Respond
@@ -168,7 +168,7 @@ def test_disconnect_shortens_the_heartbeat_timeout() -> None:
     run.workers.connection_lost(A, 8.1)
     assert tick(run, 9.9) == [], "its next heartbeat may be due"
     assert tick(run, 10.0) == [A]
-    assert run.workers.evicted[A].startswith("connection closed 1.9 s ago")
+    assert run.workers.evicted[A].reason.startswith("connection closed 1.9 s ago")
 
 
 def test_heartbeat_after_disconnect_prevents_eviction() -> None:
@@ -213,7 +213,7 @@ def test_non_finite_results_quarantine_one_worker_and_two_mean_divergence() -> N
     start_run(run, A, B, PeerId("c", 1))
     apply_event(run, report(A, non_finite_error="NaN"), 0.0)
     assert not run.finished
-    assert run.workers.evicted[A] == "quarantined: NaN"
+    assert run.workers.evicted[A].reason == "quarantined: NaN"
     apply_event(run, report(B, non_finite_error="NaN"), 0.0)
     assert run.finished
     assert "diverged" in str(run.error)
@@ -361,7 +361,7 @@ def test_report_after_the_end_starts_no_validation() -> None:
     run = Run(spec("asp", microbatches=1, examples=16, validation_examples=30), 0.0)
     start_run(run, A)
     work = request_work(run, A, 0.0)
-    run.fail("no shard is left", 1, 0.0)
+    run.fail(SlicesLost("no shard is left"), 0.0)
     apply_event(run, report(A, **results_for(work)), 0.0)
     assert run.phase is Phase.FINISHED
 
@@ -370,7 +370,7 @@ def test_failed_run_stays_failed_when_its_workers_leave() -> None:
     run = Run(spec(), 0.0)
     start_run(run, A)
     run.stop("Ctrl-C", 0.0)
-    run.fail("no shard is left", 1, 0.0)
+    run.fail(SlicesLost("no shard is left"), 0.0)
     run.evict(A, "gone", 0.0)
     assert (run.status, run.error) == ("failed", "no shard is left")
 

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 30, "c3c2357f2a2f5c4758c04f2504e11cc1afa8e3681ce5b92f3460f9910a49483f"
+STATES = 30, "9991cd482d8307327f062161b4e8f950b97533366a0846075f4bb5891e7a1245"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
