@@ -19,6 +19,7 @@ from paramserver.cluster.map import (
     Member,
     QueuedRun,
     RunEntry,
+    ScriptPlacement,
     TableEntry,
     TableStorage,
     parse_map,
@@ -69,6 +70,7 @@ def _parse_known_part(document: Any) -> PartialMap:
         "queue": [_known_keys(QueuedRun, run) for run in document["queue"]],
         "runs": {
             name: _known_keys(RunEntry, run)
+            | {"script": run.get("script") and _known_keys(ScriptPlacement, run["script"])}
             for name, run in document["runs"].items()
             if unreadable.keys().isdisjoint(run["tables"])
         },

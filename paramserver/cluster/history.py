@@ -65,7 +65,7 @@ def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
     """Return the map ``changed`` with its history filled in, ready for the leader to store.
 
     The result records that it descends from ``base``, and that it and its changed tables were written
-    on the leader's ``timeline``. When the cluster gets its first table, it also gets its permanent ID.
+    on the leader's ``timeline``. With its first table or run, the cluster gets its permanent ID.
     """
     tables = {
         name: entry.model_copy(update={"timeline": timeline})
@@ -75,7 +75,7 @@ def stamped(base: ClusterMap, changed: ClusterMap, timeline: str) -> ClusterMap:
     }
     history = base.history if timeline == base.timeline else _ancestors([base], tables)
     update: dict[str, object] = {"timeline": timeline, "history": history, "tables": tables}
-    if tables or changed.founded:
+    if tables or changed.runs or changed.founded:
         update |= {"founded": True, "cluster_id": changed.cluster_id or new_id()}
     return changed.model_copy(update=update)
 
@@ -212,7 +212,9 @@ def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> 
     ours = [] if held.has_seen(stored.version) else _unseen(stored, held)
     ours += [name for name in stored.tables if name in held.tables]  # not dropped by either
     members = [*dict.fromkeys((*held.members, *stored.members))]
-    tables, runs = dict[str, TableEntry](), dict[str, RunEntry]()
+    revision = max(stored.revision, held.revision) + 1
+    tables: dict[str, TableEntry] = {}
+    runs: dict[str, RunEntry] = {}
     for source, names in ((held, theirs), (stored, ours)):
         index = [members.index(member) for member in source.members]
         for name, entry in source.tables.items():
@@ -221,10 +223,10 @@ def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> 
             blocks = tuple(_renumbered(block, index) for block in entry.blocks)
             tables[name] = entry.with_blocks(blocks)
             if (run := source.run_of(name)) is not None:
-                block = _renumbered(Block(0, run.chain, run.chain_version, run.joining), index)
-                runs[run.name] = run.model_copy(
-                    update={"chain": block.chain, "joining": block.joining}
-                )
+                runs[run.name] = _renumbered_run(run, index, revision)
+    for source, run in _runs_without_tables(stored, held):
+        index = [members.index(member) for member in source.members]
+        runs.setdefault(run.name, _renumbered_run(run, index, revision))
     ended = dict(held.ended)
     ended |= {name: max(attempt, ended.get(name, attempt)) for name, attempt in stored.ended}
     queue = {run.name: run for run in (*held.queue, *stored.queue) if run.name not in runs}
@@ -233,7 +235,7 @@ def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> 
         founded=held.founded or stored.founded,
         recovering=stored.recovering or held.recovering or (bool(theirs) and not is_latest),
         timeline=new_id(),
-        revision=max(stored.revision, held.revision) + 1,
+        revision=revision,
         history=_ancestors([stored, held], tables),
         members=tuple(members),
         tables=tables,
@@ -241,6 +243,37 @@ def merged(stored: ClusterMap, held: ClusterMap, *, is_latest: bool = False) -> 
         queue=tuple(queue.values()),
         ended=tuple(ended.items())[-MAX_ENDED_RUNS:],
     )
+
+
+def _runs_without_tables(stored: ClusterMap, held: ClusterMap) -> list[tuple[ClusterMap, RunEntry]]:
+    """Return the runs without tables that a merged map keeps, each with the map that it comes from.
+
+    The shards hold nothing of such a run, so its two entries never conflict. A run is kept unless the
+    other map has a later attempt. If it has in fact ended, no driver resubmits it, and the leader
+    removes it again.
+    """
+    pairs = [(held, stored)]
+    if not held.has_seen(stored.version):
+        pairs.insert(0, (stored, held))
+    return [
+        (source, run)
+        for source, other in pairs
+        for run in source.runs.values()
+        if not run.tables and other.last_attempt(run.name) <= run.attempt
+    ]
+
+
+def _renumbered_run(run: RunEntry, index: list[int], revision: int) -> RunEntry:
+    """Return a run's entry for the merged map with this ``revision``; see `_renumbered`.
+
+    Its reducers start over, because the two maps may have given one version to different lists.
+    """
+    block = _renumbered(Block(0, run.chain, run.chain_version, run.joining), index)
+    script = run.script
+    if script is not None:
+        reducers = tuple(index[i] for i in script.reducers)
+        script = script.model_copy(update={"reducers": reducers, "reducers_version": revision})
+    return run.model_copy(update={"chain": block.chain, "joining": block.joining, "script": script})
 
 
 def _renumbered(block: Block, index: list[int]) -> Block:

@@ -246,12 +246,31 @@ class TableEntry(FrozenModel):
         return max(block.chain_version for block in self.blocks)
 
 
+class ScriptPlacement(FrozenModel):
+    """The peers that serve the run of a script, which must outlive the loss of any shards.
+
+    Such a run cannot continue without its driver, so its scheduler runs in the driver's process and
+    needs no replicas. Its reducers hold nothing that the workers cannot send again.
+
+    Attributes:
+        driver_address: The address of the driver, as ``host:port``.
+        reducers: The shards that add up the gradients, as indices into `ClusterMap.members`. If there
+            is none, the driver does that.
+        reducers_version: Revision of the map in which ``reducers`` last changed.
+    """
+
+    driver_address: str
+    reducers: tuple[int, ...]
+    reducers_version: NonNegativeInt64
+
+
 class RunEntry(FrozenModel):
     """An active run and its scheduler's chain. The chain fields are the same as in `Block`.
 
     Attributes:
-        tables: The names of the tables that are created and dropped with the run. The scheduler has as
-            many replicas as the first of these tables.
+        tables: The names of the tables that are created and dropped with the run. The scheduler's
+            chain has as many replicas as the first of these tables.
+        script: Set for the run of a script. Its ``chain`` is empty, and it may have no table.
         task: The kind of task, which tells workers whether they can compute for the run.
         workers: The names of the workers allotted to the run. None stands for all that can compute
             for it, so that workers join the only run without waiting for the leader.
@@ -266,7 +285,7 @@ class RunEntry(FrozenModel):
 
     name: str
     attempt: Attempt
-    tables: Annotated[tuple[str, ...], Field(min_length=1)]
+    tables: tuple[str, ...]
     chain: tuple[int, ...]
     chain_version: NonNegativeInt64
     joining: int | None = None
@@ -277,6 +296,7 @@ class RunEntry(FrozenModel):
     tenure: Attempt = 0
     driver: tuple[str, int] | None = None
     config_lost: bool = False
+    script: ScriptPlacement | None = None
 
     @property
     def waits_for(self) -> str | None:
@@ -314,7 +334,7 @@ class ClusterMap(FrozenModel):
     Attributes:
         cluster_id: The cluster's ID. Until the cluster is ``founded``, it is the ID that the
             coordinator's disk or ``cluster.storage`` remembers, or None.
-        founded: True once the cluster has had a table. From then on, its ID never changes.
+        founded: True once the cluster has had a table or a run. From then on, its ID never changes.
         recovering: True from when the map was recovered from a peer until the replicas that it names
             have confirmed it; see `paramserver.cluster.leader.roll_call`.
         timeline: The ID of the series of writes by one leader that this map belongs to.
@@ -363,12 +383,22 @@ class ClusterMap(FrozenModel):
         for name, run in self.runs.items():
             if run.name != name:
                 raise ValueError(f"run {run.name!r:.100} is listed as {name!r:.100}")
-            self._check_chain(run.chain, run.joining, f"run {name!r:.100}")
+            self._check_placement(run, f"run {name!r:.100}")
             if any(
                 t not in self.tables or self.tables[t].attempt != run.attempt for t in run.tables
             ):
                 raise ValueError(f"run {name!r:.100} has no table with a matching attempt")
         return self
+
+    def _check_placement(self, run: RunEntry, owner: str) -> None:
+        if run.script is None:
+            if not run.tables:
+                raise ValueError(f"{owner} has no tables")
+            self._check_chain(run.chain, run.joining, owner)
+        elif run.driver is None or run.chain or run.joining is not None:
+            raise ValueError(f"the scheduler of {owner} must be on its driver")
+        elif run.script.reducers:
+            self._check_chain(run.script.reducers, None, owner)
 
     def _check_chain(self, chain: tuple[int, ...], joining: int | None, owner: str) -> None:
         known = range(len(self.members))
@@ -436,7 +466,7 @@ class ClusterMap(FrozenModel):
         has recreated the table.
         """
         entry = self.tables.get(spec.table_name)
-        return entry is not None and entry.spec == spec.table
+        return spec.table == (entry.spec if entry is not None else None)
 
     def run_of(self, table: str) -> RunEntry | None:
         """Return the run that a table belongs to, or None for a client's table."""
@@ -444,7 +474,32 @@ class ClusterMap(FrozenModel):
 
     def scheduler(self, run: str) -> Member | None:
         """Return the primary of a run's scheduler, or None if the run is not active."""
-        return self.members[self.runs[run].chain[0]] if run in self.runs else None
+        entry = self.runs.get(run)
+        if entry is None:
+            return None
+        if entry.script is None:
+            return self.members[entry.chain[0]]
+        assert entry.driver is not None
+        name, incarnation = entry.driver
+        address = entry.script.driver_address
+        return Member.model_construct(name=name, incarnation=incarnation, address=address)
+
+    def reducers(self, run: str) -> list[Member]:
+        """Return the peers that add up a run's gradients; none unless it is an active script's run.
+
+        The chunks of each collective are assigned to them in round-robin order.
+        """
+        entry = self.runs.get(run)
+        if entry is None or entry.script is None:
+            return []
+        shards = [self.members[index] for index in entry.script.reducers]
+        return shards or [*self.scheduler_chain(run).members]
+
+    @property
+    def reducing_shards(self) -> list[Member]:
+        """The shards that are reducers, each once for every run that it serves."""
+        scripts = [run.script for run in self.runs.values() if run.script is not None]
+        return [self.members[index] for script in scripts for index in script.reducers]
 
     def primary_slices(self, name: str, incarnation: int) -> dict[str, list[int]]:
         """Return the indices of the slices whose primary is the given peer, by table name."""
@@ -528,10 +583,54 @@ class ClusterMap(FrozenModel):
             tenure=spec.tenure,
             driver=spec.driver,
         )
-        queue = tuple(queued for queued in self.queue if queued.name != spec.name)
-        return cluster_map.model_copy(
-            update={"runs": {**self.runs, spec.name: run}, "queue": queue}
+        return cluster_map._with_entry(run)
+
+    def with_script_run(
+        self, spec: RunSpec, driver: Member, shards: Sequence[Member], *, replicas: int = 1
+    ) -> ClusterMap:
+        """Return a later revision of the map, with a new run of a script, whose reducer is ``driver``.
+
+        If the script has sparse tables, they are placed on ``shards``.
+        """
+        cluster_map = self.revised()
+        tables: tuple[str, ...] = ()
+        if spec.table is not None:
+            tables = (spec.table_name,)
+            cluster_map = self.with_table(
+                spec.table_name, spec.table, shards, spec.attempt, replicas=replicas
+            )
+        run = RunEntry(
+            name=spec.name,
+            attempt=spec.attempt,
+            tables=tables,
+            chain=(),
+            chain_version=cluster_map.revision,
+            task=spec.task,
+            tenure=spec.tenure,
+            driver=(driver.name, driver.incarnation),
+            script=ScriptPlacement(
+                driver_address=driver.address, reducers=(), reducers_version=cluster_map.revision
+            ),
         )
+        return cluster_map._with_entry(run)
+
+    def with_reducers(self, run: str, shards: Sequence[Member]) -> ClusterMap:
+        """Return the next revision of the map, in which ``shards`` are a script's reducers."""
+        entry = self.runs[run]
+        assert entry.script is not None
+        members = self._members_with(shards)
+        cluster_map = self.revised(members=tuple(members))
+        script = ScriptPlacement(
+            driver_address=entry.script.driver_address,
+            reducers=tuple(map(members.index, shards)),
+            reducers_version=cluster_map.revision,
+        )
+        return cluster_map._with_entry(entry.model_copy(update={"script": script}))
+
+    def _with_entry(self, run: RunEntry) -> ClusterMap:
+        """Return a copy with the same revision, in which ``run`` is active and no longer queued."""
+        queue = tuple(queued for queued in self.queue if queued.name != run.name)
+        return self.model_copy(update={"runs": {**self.runs, run.name: run}, "queue": queue})
 
     def without_table(self, table: str) -> ClusterMap:
         """Return the next revision of the map, from which ``table`` is removed."""
@@ -547,20 +646,24 @@ class ClusterMap(FrozenModel):
 
     @property
     def chains(self) -> list[Chain]:
-        """All chains: the schedulers' first, then those of each table."""
-        schedulers = [self.scheduler_chain(run) for run in self.runs]
+        """All chains of shards: the schedulers' first, then those of each table."""
+        schedulers = [self.scheduler_chain(name) for name, run in self.runs.items() if run.chain]
         return schedulers + [chain for name in self.tables for chain in self.chains_of(name)]
 
     def chains_of_run(self, run: str) -> list[Chain]:
-        """Return the chain of a run's scheduler, then those of its tables; none if it is inactive."""
+        """Return the `chains` of a run's scheduler and of its tables; none if it is inactive."""
         if run not in self.runs:
             return []
         tables = [chain for table in self.runs[run].tables for chain in self.chains_of(table)]
-        return [self.scheduler_chain(run), *tables]
+        return [self.scheduler_chain(run), *tables] if self.runs[run].chain else tables
 
     def scheduler_chain(self, run: str) -> Chain:
-        """Return the chain of an active run's scheduler."""
+        """Return the chain of an active run's scheduler. For a script, that is only the driver."""
         entry = self.runs[run]
+        if not entry.chain:
+            driver = self.scheduler(run)
+            assert driver is not None
+            return Chain((driver,), None, entry.chain_version, 0, 1, ChainOwner("run", run))
         block = Block(0, entry.chain, entry.chain_version, entry.joining)
         return self._chain(block, self.tables[entry.tables[0]].replicas, ChainOwner("run", run))
 
@@ -609,8 +712,10 @@ class ClusterMap(FrozenModel):
                 chain.handoff,
             )
             blocks.setdefault(chain.owner, []).append(block)
-        runs = {}
+        runs = dict(self.runs)
         for name, run in self.runs.items():
+            if not run.chain:
+                continue
             _, indices, chain_version, joining, *_ = blocks[ChainOwner("run", name)][0]
             runs[name] = run.model_copy(
                 update={"chain": indices, "chain_version": chain_version, "joining": joining}
@@ -634,9 +739,10 @@ class ClusterMap(FrozenModel):
     def _members_with(self, shards: Sequence[Member]) -> list[Member]:
         """Return the map's list of members with ``shards`` added to it.
 
-        A new shard takes the position of a member that is in no chain any more, if there is one.
+        A new shard takes the position of a member that is no longer in use, if there is one.
         """
         in_use = {member for chain in self.chains for member in chain.all_members}
+        in_use.update(self.reducing_shards)
         needed = {i for i, member in enumerate(self.members) if member in in_use}
         members = list(self.members)
         free = [i for i, member in enumerate(members) if i not in needed and member not in shards]
@@ -672,9 +778,9 @@ def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
 
 
 def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
-    """Return the peers that held a replica in ``before`` and are in no chain of ``after``.
+    """Return the shards that were replicas or reducers in ``before``, and are neither in ``after``.
 
-    Replicas of tables that were dropped or recreated in between do not count.
+    Tables that were dropped or recreated in between do not count, and neither do runs that have ended.
     """
     kept = [
         name
@@ -683,7 +789,10 @@ def removed_members(before: ClusterMap, after: ClusterMap) -> set[Member]:
     ]
     remaining = {member for chain in after.chains for member in chain.all_members}
     previous = {m for name in kept for c in before.chains_of(name) for m in c.all_members}
-    return previous - remaining
+    for name, run in before.runs.items():
+        if run.script is not None and after.has_run(name, run.attempt):
+            previous.update(before.members[index] for index in run.script.reducers)
+    return previous - remaining - set(after.reducing_shards)
 
 
 def parse_map(document: object) -> ClusterMap:

@@ -3,8 +3,8 @@
 A graceful shutdown (`Drain.run`) must lose no committed update that it can save. It therefore takes
 these steps in this order, and the peer keeps serving requests throughout:
 
-1. A shard registers as leaving, and waits until other shards have replaced it in its chains. This step
-   comes first because a complete handoff leaves nothing to save and no run to stop.
+1. A shard registers as leaving, and waits until others have replaced it in its chains and as a reducer.
+   This step comes first because a complete handoff leaves nothing to save and no run to stop.
 2. The shard takes a checkpoint of each durable table of which it is still a replica.
 3. If the shard still holds the last replica of part of a run, it stops that run, and waits until the
    driver has saved it. Otherwise the peer's worker finishes its work and leaves the run.
@@ -104,7 +104,7 @@ class Drain:
             raise NotReady(f"{request.message.name} has restarted or is starting: drain it again")
         chains = self._own_chains()
         slices = sum(chain.slices for chain in chains)
-        if chains and not self._can_hand_off():
+        if chains and not self._has_other_shards():
             raise NotReady(
                 f"cannot drain {name}: no other shard can take its {pluralize(slices, 'slice')}; "
                 "start one with `paramserver start`"
@@ -216,16 +216,22 @@ class Drain:
         return [c for c in self.view.map.chains if any(m.id == self.me for m in c.all_members)]
 
     def _can_hand_off(self) -> bool:
-        """Return True if this peer is in a chain and another shard can replace it."""
-        others = any(
+        """Return True if this peer is a replica or a reducer, and another peer can replace it."""
+        is_reducer = any(shard.id == self.me for shard in self.view.map.reducing_shards)
+        if self._has_other_shards():
+            return is_reducer or bool(self._own_chains())
+        # A driver can replace the last reducer, but its run needs the coordinator too.
+        return is_reducer and not self.hosts_coordinator
+
+    def _has_other_shards(self) -> bool:
+        return any(
             "shard" in peer.roles and not peer.leaving and peer.name != self.me.name
             for peer in self.coordinator.members.current.values()
         )
-        return others and bool(self._own_chains())
 
     async def _stop(self, run: RunEntry) -> None:
         """Request that the scheduler stop a run, and wait until the driver has saved it."""
-        log.info("stopping run %s: this peer holds the last replica of part of it", run.name)
+        log.info("stopping run %s: it cannot go on without this peer", run.name)
         message = StopRun(run=run.name, reason=f"{self.me.name}, which holds slices, is leaving")
         now = asyncio.get_running_loop().time
         deadline = now() + LEAVE_TIMEOUT
@@ -288,7 +294,11 @@ class Drain:
         return False
 
     def _is_needed(self, run: RunEntry) -> bool:
-        """Return True if this peer holds the last replica of any of the run's chains."""
+        """Return True if the run cannot go on without this peer, after any handoff has ended."""
+        if run.script is not None and self.hosts_coordinator and not self._has_other_shards():
+            return True
+        if any(reducer.id == self.me for reducer in self.view.map.reducers(run.name)):
+            return True
         return any(map(self._is_last_replica, self.view.map.chains_of_run(run.name)))
 
     def _is_last_replica(self, chain: Chain) -> bool:

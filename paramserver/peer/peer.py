@@ -114,7 +114,7 @@ class Peer:
         role: An additional role, such as the worker.
         join: ``host:port`` of the peer that hosts the coordinator. If None, the peer uses the
             configured ZooKeeper or, without one, hosts the embedded coordinator.
-        candidate: False for peers that must never be the leader, such as launchers and drivers.
+        candidate: False for peers that should not be the leader, such as launchers and drivers.
         waits_for_coordinator: True if the peer may have been started before its coordinator. It then
             tries to connect for ``cluster.recovery_timeout``, if that exceeds ``cluster.timeout``.
         open_optimizer_device: Opens the device that applies updates; required for a shard.
@@ -209,13 +209,13 @@ class Peer:
         self._replicator: Replicator | None = None
         self._checkpoints: CheckpointService | None = None
         self._reducer = Reducer(me, memory=self._shard_memory, wait=LONG_POLL_FRACTION * timeout)
+        self.requests.add(collect_handlers(self._reducer))
         if shard:
             if open_optimizer_device is None:
                 raise ValueError("shard=True requires open_optimizer_device")
             self._applier = Applier(open_optimizer_device)
             self.shard = Shard(me, self._applier, self.store, wait=LONG_POLL_FRACTION * timeout)
             self.requests.add(self.shard.handlers)
-            self.requests.add(collect_handlers(self._reducer))
             self._replicator = Replicator(
                 me,
                 self.store,
@@ -422,6 +422,9 @@ class Peer:
         yield report_broken_links(coordinator, self._dials, self.config.cluster.failure_timeout)
         if self._candidate:
             yield from self._candidate_services(stored)
+            yield self._status.log_summaries()
+        elif self._hosts_coordinator:
+            yield self._lead_without_shards(stored)
         maps = MapExchange(self.me, self.view, self.pool, coordinator, adopt, self._timeout)
         self._drain = Drain(
             self.me,
@@ -482,7 +485,27 @@ class Peer:
         yield from (leader.run(), restorer.run())
         yield detector.run()
         yield self.health.publish(coordinator, leader, detector)
-        yield self._status.log_summaries()
+
+    async def _lead_without_shards(self, stored: StoredMap) -> None:
+        """Enter a driver in the election of its own cluster, once a script has lost all shards.
+
+        The script's workers can go on with the driver as their reducer, but only a leader can write
+        that into the map. The workers are no candidates, because a script may block its process.
+        """
+        coordinator = self.coordinator
+
+        def is_needed() -> bool:
+            members = coordinator.members.current.values()
+            has_shard = any("shard" in member.roles for member in members)
+            return not has_shard and any(run.script for run in self.view.map.runs.values())
+
+        while not await coordinator.changes.until(is_needed, self._timeout):
+            pass
+        assert coordinator.members.own_info is not None
+        coordinator.election.join(coordinator.members.own_info)
+        async with asyncio.TaskGroup() as group:
+            for service in self._candidate_services(stored):
+                group.create_task(service)
 
     async def _join_members(self) -> None:
         members = self.coordinator.members
@@ -521,8 +544,8 @@ class Peer:
     def _apply_map(self, group: asyncio.TaskGroup, cluster_map: ClusterMap) -> None:
         if self.shard is not None and self._replicator is not None:
             self.shard.apply_map(cluster_map)
-            self._reducer.apply_map(cluster_map)
             self._replicator.apply_map(cluster_map)
+        self._reducer.apply_map(cluster_map)
         for member in removed_members(self.view.map, cluster_map):
             if member.id != self.me:  # fail its requests, so that they are rerouted
                 group.create_task(self.pool.drop(member.address))

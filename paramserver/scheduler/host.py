@@ -318,4 +318,4 @@ class SchedulerHost:
 
 
 def _remote_status(cluster_map: ClusterMap, run: RunEntry) -> dict[str, object]:
-    return {"run": run.name, "at": cluster_map.members[run.chain[0]].name}
+    return {"run": run.name, "at": cluster_map.scheduler_chain(run.name).members[0].name}

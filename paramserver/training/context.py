@@ -87,7 +87,7 @@ def run_router(peer: PeerContext, spec: RunSpec, timeout: float | None = None) -
 async def wait_for_primaries(
     peer: PeerContext, spec: RunSpec, gives_up: Callable[[], bool]
 ) -> None:
-    """Wait until ``peer`` can connect to every primary of a run.
+    """Wait until ``peer`` can connect to every primary and every reducer of a run.
 
     The wait also ends when the run ends, or when the function ``gives_up`` returns True.
 
@@ -105,8 +105,10 @@ async def wait_for_primaries(
     warned = False
     while peer.view.map.has_run(spec.name, spec.attempt) and not gives_up():
         cluster_map = peer.view.map
-        primaries = sorted({c.members[0].address for c in cluster_map.chains_of(spec.table_name)})
-        errors = [error for error in await asyncio.gather(*map(failure, primaries)) if error]
+        chains = [chain for chain in cluster_map.chains_of_run(spec.name) if chain.slices]
+        needed = [chain.members[0] for chain in chains] + cluster_map.reducers(spec.name)
+        addresses = sorted({member.address for member in needed})
+        errors = [error for error in await asyncio.gather(*map(failure, addresses)) if error]
         if not errors:
             return
         if not warned:

@@ -16,7 +16,7 @@ from paramserver.base import describe_shortfall
 from paramserver.cluster.leader.allocation import Demand, allocate
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered, workers_for
 from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
-from paramserver.config import ITEMSIZE, RunSpec, TableSpec, shadow_bytes
+from paramserver.config import ITEMSIZE, RunSpec, TableRunSpec, TableSpec, shadow_bytes
 from paramserver_kernels.optimizer import state_count
 
 MAX_ACTIVE_RUNS = 32
@@ -126,6 +126,12 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
     return {name: avoided for name, e in tables.items() if e.replicas <= hosts and not e.spec.rows}
 
 
+def in_preferred_group(view: LeaderView, shards: Sequence[Member]) -> list[Member]:
+    """Return those ``shards`` that are in the preferred placement group, or all if none is."""
+    outside = _hosts_outside_preferred_group(view)
+    return [shard for shard in shards if shard.host not in outside] or [*shards]
+
+
 def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
     """Return the hosts of the shards that are outside the preferred placement group.
 
@@ -144,6 +150,7 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
         for chain in () if entry.spec.rows else view.map.chains_of(name):
             for member in chain.members:
                 held[groups.get(member.host)] += chain.slices
+    held.update(groups.get(shard.host) for shard in view.map.reducing_shards)
     preferred = min(
         sizes, key=lambda g: (-sizes[g] if view.quiesced else 0, -held[g], -sizes[g], g)
     )
@@ -235,6 +242,8 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
     """Describe what a run would have to wait for even if no other run existed, or return None."""
     if spec.driver is not None and not is_registered(view, spec.driver):
         return f"its driver {spec.driver[0]:.128}"
+    if spec.driver is None and not isinstance(spec, TableRunSpec):
+        return "a driver"
     peers = {
         "worker": (spec.min_workers, len(workers_for(view, spec))),
         "shard": (spec.min_shards, len(available_shards(view))),
@@ -253,8 +262,15 @@ def _lacks(view: LeaderView, spec: RunSpec) -> str | None:
 
 
 def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterMap:
-    place = partial(cluster_map.with_run, spec, replicas=view.replicas)
-    return place_table(view, spec.table_name, available_shards(view), place)
+    """Return ``cluster_map`` with a new run, whose driver is registered, on the available shards."""
+    shards = available_shards(view)
+    if isinstance(spec, TableRunSpec):
+        place = partial(cluster_map.with_run, spec, replicas=view.replicas)
+        return place_table(view, spec.table_name, shards, place)
+    assert spec.driver is not None
+    driver = view.present[spec.driver[0]].member
+    placed = cluster_map.with_script_run(spec, driver, shards, replicas=view.replicas)
+    return placed.with_reducers(spec.name, in_preferred_group(view, shards))
 
 
 def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:

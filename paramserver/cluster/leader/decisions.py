@@ -10,6 +10,7 @@ from paramserver.base import join_first
 from paramserver.cluster.leader.admission import place_table, schedule_runs
 from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
+from paramserver.cluster.leader.reducers import place_reducers
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
 from paramserver.cluster.map import ClusterMap, RunEntry
 from paramserver.config import TableSpec
@@ -37,16 +38,16 @@ class Decision:
 def decide(view: LeaderView) -> Decision:
     """Return the changes that the leader should write to the coordinator for the state ``view``.
 
-    They start and end runs, repair replica chains and rebalance slices. A run with an invalid
-    configuration fails, even if it is already active.
+    They start and end runs, repair replica chains, place reducers and rebalance slices. A run with an
+    invalid configuration fails, even if it is already active.
     """
     if view.map_lost:
         decision = Decision(map=_flag_lost_runs(view))
     else:
         decision = _end_run(view)
-        steps = [_flag_lost_runs, repair_chains, schedule_runs, rebalance]
+        steps = [_flag_lost_runs, repair_chains, place_reducers, schedule_runs, rebalance]
         if view.map.recovering:
-            steps = [_end_recovery, _flag_lost_runs, schedule_runs]
+            steps = [_end_recovery, _flag_lost_runs, place_reducers, schedule_runs]
         for step in steps:
             if decision.map is None and (changed := step(view)) is not view.map:
                 decision.map = changed

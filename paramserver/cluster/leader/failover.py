@@ -12,7 +12,12 @@ from itertools import pairwise
 
 from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.leader.admission import avoided_shards
-from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
+from paramserver.cluster.leader.view import (
+    LeaderView,
+    available_shards,
+    is_registered,
+    is_unavailable,
+)
 from paramserver.cluster.map import Chain, ClusterMap, Member
 
 
@@ -38,14 +43,14 @@ def repair_chains(view: LeaderView) -> ClusterMap:
     avoided_by = _avoided_by_owner(view)
 
     def repair(chain: Chain) -> Chain:
-        members = tuple(peer for peer in chain.members if not _is_unavailable(view, peer))
+        members = tuple(peer for peer in chain.members if not is_unavailable(view, peer))
         if all(peer.id in view.unconfirmed for peer in members):
             return chain
         connected = tuple(peer for peer in members if peer.id not in view.cut_off)
         if not all(peer.id in view.unconfirmed for peer in connected):
             members = connected
         joining, behind = chain.joining, _behind_broken_link(view, members[-1], shards)
-        if joining is not None and (joining in leaving or _is_unavailable(view, joining)):
+        if joining is not None and (joining in leaving or is_unavailable(view, joining)):
             joining = None
         if joining in behind:
             joining = None
@@ -225,6 +230,7 @@ def _avoided_by_owner(view: LeaderView) -> dict[ChainOwner, frozenset[Member]]:
     return {ChainOwner("table", name): shards for name, shards in tables.items()} | {
         ChainOwner("run", name): tables.get(run.tables[0], frozenset())
         for name, run in view.map.runs.items()
+        if run.chain
     }
 
 
@@ -295,15 +301,6 @@ def _trim_members(
         colocated = [peer for i, peer in enumerate(kept) if peer.host in {o.host for o in kept[:i]}]
         kept.remove((colocated or [peer for peer in kept if peer in avoided] or kept)[-1])
     return tuple(kept)
-
-
-def _is_unavailable(view: LeaderView, member: Member) -> bool:
-    """Return True if the failure detector or the coordinator considers a member down."""
-    if member.id in view.unreachable:
-        return True
-    if member.name in view.present:
-        return not is_registered(view, member.id)
-    return view.quiesced or member.id in view.removed | view.suspects
 
 
 def _is_permanently_lost(view: LeaderView, member: Member) -> bool:

@@ -98,12 +98,13 @@ def _losers(
     - it has lost fewer hosts, so that one faulty host cannot displace several healthy ones;
     - it is on the host of a ``needed`` peer, or is one;
     - it is a shard that the leader reaches;
-    - it holds replicas, so that a choice is not reversed;
+    - it holds replicas or is a reducer, so that a choice is not reversed;
     - it has made a report. A peer that has not may have lost the coordinator too, and must not be left
       with the last replica of a slice.
     """
     needed_hosts = {peer.host for peer in needed}
     holders = {member for chain in view.map.chains for member in chain.members}
+    holders.update(view.map.reducing_shards)
 
     def rank(peer: Member) -> tuple[int | str, ...]:
         # Within a host, each peer fails by itself.

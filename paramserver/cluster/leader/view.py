@@ -140,3 +140,12 @@ def is_registered(view: LeaderView, peer: tuple[str, int] | None) -> bool:
     """Return True if exactly this incarnation of a peer is registered."""
     entry = view.present.get(peer[0]) if peer is not None else None
     return entry is not None and peer is not None and entry.member.incarnation == peer[1]
+
+
+def is_unavailable(view: LeaderView, member: Member) -> bool:
+    """Return True if the failure detector or the coordinator considers a member down."""
+    if member.id in view.unreachable:
+        return True
+    if member.name in view.present:
+        return not is_registered(view, member.id)
+    return view.quiesced or member.id in view.removed | view.suspects

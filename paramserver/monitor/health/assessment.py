@@ -157,6 +157,7 @@ class _Assessment:
             for transfers in report.transfers
         ]
         holders = {member for chain in view.map.chains for member in chain.members}
+        holders.update(view.map.reducing_shards)
         slow = find_slow_host(reports, {member.host for member in holders})
         for name in sorted(member.name for member in holders if member.host == slow):
             text = (

@@ -290,7 +290,7 @@ def _list_runs(cluster_map: ClusterMap, members: Collection[MemberInfo]) -> list
             name=run.name,
             attempt=run.attempt,
             task=run.task,
-            scheduler=cluster_map.members[run.chain[0]].name,
+            scheduler=cluster_map.scheduler_chain(run.name).members[0].name,
             workers=sorted(
                 run.workers
                 if run.workers is not None

@@ -1,8 +1,8 @@
 """The reducer, which adds up the gradients of a script's workers and returns the totals.
 
-It keeps nothing durable: after any change of the run's chains, the workers send again what it needs.
+It keeps nothing durable: after any change of the run's reducers, the workers send again what it needs.
 
-    messages   the requests of workers, and the placement of chunks on shards
+    messages   the requests of workers
     chunks     the open sums and the last totals of one run; no I/O
     payloads   the bytes of a compressed chunk
     service    the request handlers

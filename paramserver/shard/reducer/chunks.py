@@ -181,7 +181,7 @@ class ReducedChunk:
 class Reduction:
     """The chunks of one run's collectives that a reducer is adding up or still serving.
 
-    The reducer replaces this object whenever the chain version of the run's table changes.
+    The reducer replaces this object whenever the run's reducers change.
 
     Args:
         limit: The most bytes that the chunks may hold.
@@ -238,7 +238,7 @@ class Reduction:
             chunk.add(span, term, spare, may_borrow=may_borrow)
 
     def restore(self, chunk: ReducedChunk, rank: int, total: ChunkSum) -> None:
-        """Store the chunk's total that worker ``rank`` received before a failover or a move.
+        """Store the chunk's total that worker ``rank`` received before the reducers changed.
 
         The chunk will serve that total instead of computing another. Call `check_in` for the worker
         next.

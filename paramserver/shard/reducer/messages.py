@@ -11,7 +11,6 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
-from paramserver.cluster import ClusterMap, Member, TableEntry
 from paramserver.rpc import Count, RequestMessage, message
 from paramserver_kernels.codec import CodecName
 
@@ -33,8 +32,8 @@ class ChunkRef(NamedTuple):
     """Identifies a chunk of a collective.
 
     Attributes:
-        table: The run's table.
-        chain_version: The table's chain version in the sender's cluster map.
+        run: The run's name.
+        reducers_version: The version of the run's reducers in the sender's cluster map.
         collective: The collective's number. Numbers increase, but have gaps.
         signature: A hash of the collective's label, parts and sizes.
         number: The chunk's position. Chunk 0 gathers bytes, and the others add float32 elements.
@@ -42,8 +41,8 @@ class ChunkRef(NamedTuple):
         codec: If set, the chunk's bodies are compressed; see `paramserver.shard.reducer.payloads`.
     """
 
-    table: str
-    chain_version: int
+    run: str
+    reducers_version: int
     collective: Annotated[int, Field(ge=0)]
     signature: int
     number: Count
@@ -108,7 +107,7 @@ class AwaitTotal(RequestMessage[ChunkTotal]):
 
 @message(2404)
 class RestoreTotal(RequestMessage[Received]):
-    """Send a reducer a chunk's total that the worker received before a failover or a move.
+    """Send a reducer a chunk's total that the worker received before the reducers changed.
 
     The body is the total. The reducer serves it to the workers that still lack it, so that all get the
     same bytes.
@@ -117,14 +116,6 @@ class RestoreTotal(RequestMessage[Received]):
     chunk: ChunkRef
     rank: Rank
     live: Ranks
-
-
-def reducers(cluster_map: ClusterMap, entry: TableEntry) -> list[Member]:
-    """Return the peers that add up a script's gradients: the primaries of the run's table.
-
-    The chunks of each collective are assigned to them in round-robin order.
-    """
-    return [cluster_map.members[i] for i in dict.fromkeys(b.chain[0] for b in entry.blocks)]
 
 
 def frame(items: Iterable[bytes]) -> bytes:

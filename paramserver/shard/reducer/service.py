@@ -37,7 +37,6 @@ from paramserver.shard.reducer.messages import (
     Contribute,
     Received,
     RestoreTotal,
-    reducers,
 )
 from paramserver.shard.reducer.payloads import compress_total, decompress
 
@@ -47,14 +46,14 @@ MAX_INLINE_SIZE = 1 << 19
 
 class _Served(NamedTuple):
     attempt: int
-    chain_version: int
+    reducers_version: int
     reduction: Reduction
 
 
 class Reducer:
-    """The shard's service that adds up the arrays, such as gradients, of a script's workers.
+    """The service that adds up the arrays, such as gradients, of a script's workers.
 
-    It serves a run if this peer is a primary of the run's table.
+    It serves a run if this peer is one of its `ClusterMap.reducers`.
 
     Args:
         me: This peer.
@@ -69,17 +68,17 @@ class Reducer:
         self._changes = Notifier()  # the topic is a chunk's number
 
     def apply_map(self, cluster_map: ClusterMap) -> None:
-        """Adopt a new cluster map, discarding the sums of each run whose chain version has changed.
+        """Adopt a new cluster map, discarding the sums of each run whose reducers have changed.
 
         The workers then send their sums again. This is necessary even if the same chunks stay on this
         peer, which may have missed a map in which another peer computed their totals.
         """
-        before, self._served = self._served, {}
-        for run in cluster_map.runs.values():
-            entry = cluster_map.tables.get(name := run.tables[0])
-            if entry is None or all(one.id != self._me for one in reducers(cluster_map, entry)):
+        before = self._served
+        self._served = {}
+        for name, run in cluster_map.runs.items():
+            if run.script is None or all(one.id != self._me for one in cluster_map.reducers(name)):
                 continue
-            key = entry.attempt, entry.chain_version
+            key = run.attempt, run.script.reducers_version
             is_same = name in before and before[name][:2] == key
             self._served[name] = (
                 before.pop(name) if is_same else _Served(*key, Reduction(self._memory))
@@ -90,9 +89,9 @@ class Reducer:
 
     def _reduction(self, request: Request[Contribute | AwaitTotal | RestoreTotal]) -> Reduction:
         ref = request.message.chunk
-        served = self._served.get(ref.table)
-        if served is None or served[:2] != (request.attempt, ref.chain_version):
-            raise Moved(f"{self._me.name} has other chains for table {ref.table!r:.200}")
+        served = self._served.get(ref.run)
+        if served is None or served[:2] != (request.attempt, ref.reducers_version):
+            raise Moved(f"{self._me.name} has other reducers for run {ref.run!r:.200}")
         return served.reduction
 
     def _term(self, request: Request[Contribute | RestoreTotal]) -> ChunkSum:

@@ -1,6 +1,6 @@
 """One worker's side of a collective: its contributions to the reducers, and the totals that return.
 
-Everything that a worker has sent is valid only under one chain version of the run's table. When that
+Everything that a worker has sent is valid only under one version of the run's reducers. When that
 changes, the worker cancels its requests and starts over. For each chunk, it then either contributes and
 waits again, or restores the total that it holds; see `paramserver.shard.reducer.chunks`.
 
@@ -31,7 +31,6 @@ from paramserver.shard.reducer.messages import (
     Contribute,
     RestoreTotal,
     frame,
-    reducers,
     unframe,
 )
 from paramserver.training.replica.interface import Total
@@ -214,20 +213,24 @@ class Collective:
     def follow(self) -> None:
         """Update this collective's requests after a change of the cluster map or of the live workers.
 
-        If the table's chain version has changed, the reducers have discarded their state, so the worker
-        sends its sums and the totals that it has received again.
+        If the reducers have changed, they have discarded their state, so the worker sends its sums and
+        the totals that it has received again.
         """
-        session, cluster_map = self._session, self._session.peer.view.map
-        entry = cluster_map.tables.get(session.spec.table_name)
+        session = self._session
+        cluster_map = session.peer.view.map
+        run = cluster_map.runs.get(session.spec.name)
         if self._previous is not None:
             self._previous.follow()
-        if self._is_alone or entry is None or entry.attempt != session.spec.attempt:
+        if self._is_alone or run is None or run.attempt != session.spec.attempt:
             return
-        live, has_moved = session.live(self._plan), entry.chain_version != self._version
+        assert run.script is not None
+        live = session.live(self._plan)
+        has_moved = run.script.reducers_version != self._version
         if not has_moved and live == self._live:
             return
-        self._live, self._version = live, entry.chain_version
-        self._addresses = [member.address for member in reducers(cluster_map, entry)]
+        self._live = live
+        self._version = run.script.reducers_version
+        self._addresses = [member.address for member in cluster_map.reducers(run.name)]
         _cancel(self._polls)
         slots = asyncio.Semaphore(MAX_POLLS)
         lacking = [chunk for chunk in range(len(self._layout.chunks)) if chunk not in self._totals]
@@ -241,11 +244,10 @@ class Collective:
             self._upload_sum(chunk, subtree, body)
 
     def _ref(self, chunk: int) -> ChunkRef:
-        table, size = self._session.spec.table_name, len(self._layout.chunks[chunk])
+        run = self._session.spec.name
+        size = len(self._layout.chunks[chunk])
         codec = self._codec.name if self._codec and chunk else None
-        return ChunkRef(
-            table, self._version, self._call.number, self._signature, chunk, size, codec
-        )
+        return ChunkRef(run, self._version, self._call.number, self._signature, chunk, size, codec)
 
     def _contribute(self, chunk: int, body: Body) -> None:
         assert self._subtree is not None

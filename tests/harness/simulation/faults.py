@@ -174,8 +174,12 @@ def _link_to_a_backup(member: Member) -> tuple[str, str] | None:
     if member.peer is not None:
         cluster_map = member.peer.view.map
         for run in cluster_map.runs:
-            for chain in cluster_map.chains_of_run(run)[1:]:
-                if len(chain.members) > 1 and chain.members[0].id == member.peer.me:
+            for chain in cluster_map.chains_of_run(run):
+                if (
+                    chain.slices
+                    and len(chain.members) > 1
+                    and chain.members[0].id == member.peer.me
+                ):
                     return chain.members[0].name, chain.members[1].name
     return None
 

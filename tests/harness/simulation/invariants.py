@@ -112,7 +112,7 @@ class InvariantChecker:
         newest = max(maps, key=lambda cluster_map: cluster_map.revision, default=None)
         chains = (
             newest.chains_of_run(self._spec.name)
-            if newest and self._spec.name in newest.runs
+            if newest and self._spec.name in newest.runs and newest.runs[self._spec.name].chain
             else []
         )
         replicas = [sum(member.id in alive for member in chain.members) for chain in chains[1:]]

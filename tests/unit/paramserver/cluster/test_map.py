@@ -125,7 +125,7 @@ def changed(*path: Any, to: Any) -> dict[str, Any]:
         ),
         (changed("runs", "r", "tables", to=["t"]), "run 'r' has no table with a matching attempt"),
         (changed("runs", "r", "tables", to=[TABLE, TABLE]), "runs list a table twice"),
-        (changed("runs", "r", "tables", to=[]), "runs.r.tables"),
+        (changed("runs", "r", "tables", to=[]), "has no tables"),
         (changed("runs", "r", "attempt", to=2), "run 'r' has no table with a matching attempt"),
     ],
 )

@@ -13,7 +13,7 @@ from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.reducer.chunks import ChunkSum, ReducedChunk, Reduction
 from paramserver.shard.reducer.messages import ChunkRef
 
-REF = ChunkRef("run/model", 1, 7, 0, 1, 1)
+REF = ChunkRef("run", 1, 7, 0, 1, 1)
 
 
 class Harness:
