@@ -1,25 +1,24 @@
-"""The `Task` of a script. It is built from the script's description, and imports no framework."""
+"""The task of a script. It is built from the script's description, and imports no framework."""
 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig, script_fingerprint
 from nodes.frameworks.state import export_model
-from paramserver.base import Floats, pluralize, run_loop
+from paramserver.base import pluralize, run_loop
 from paramserver.checkpoint import STATE_FILE
 from paramserver.checkpoint import export_model as export_table
 from paramserver.config import MIN_SLICE_BYTES, ScriptRunSpec, parse_table_spec
-from paramserver.errors import BadCheckpoint, Unsupported, UserError
+from paramserver.errors import BadCheckpoint, UserError
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import Checkpoint
-    from paramserver.training import PeerContext
 
 SLICES = 16
 """The slices of a script's table. They hold no weights, and only place collectives on the shards."""
@@ -47,7 +46,7 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ScriptTask:
-    """The task of a run that executes a script. It implements `paramserver.training.task.Task`.
+    """The task of a run that executes a script. It implements `paramserver.training.ReplicaTask`.
 
     Attributes:
         description: The description that the first worker sent.
@@ -66,7 +65,7 @@ class ScriptTask:
     code_hash: str | None = None
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> ScriptRunSpec:
-        """Translate the description into a run specification; see `Task.spec`.
+        """Translate the description into a run specification; see `BaseTask.spec`.
 
         The run learns the numbers of examples, steps and epochs only from the workers' reports.
         """
@@ -124,21 +123,6 @@ class ScriptTask:
             "spare: to use up to N workers, start with --microbatches N"
         )
 
-    def blobs(self) -> Mapping[str, Path]:
-        """Return no files, because each worker loads its own data."""
-        return {}
-
-    def save(self, path: Path, weights: Floats, metadata: Mapping[str, str]) -> None:
-        """Raise `Unsupported`, because the model is exported from the script's state."""
-        raise Unsupported("a script's weights are not in its table")
-
-    def has_diverged(self, weights: Floats) -> bool:
-        """Return False, because the driver cannot run the model to check it."""
-        return False
-
-    def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
-        """Return an empty report, because a script tests its model itself."""
-        return {}
-
-    def solver(self, spec: ScriptRunSpec, peer: PeerContext, checkpoint: Checkpoint | None) -> None:
-        """Return None, because scripts are never trained with a solver."""
+    def export_model(self, state: Path, path: Path) -> None:
+        """Write the model file of a saved state; see `ReplicaTask.export_model`."""
+        export_model(state, path)

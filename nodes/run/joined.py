@@ -16,7 +16,7 @@ from paramserver.config import RECIPE_TASK, ClusterConfig, RunSpec, read_secret
 from paramserver.errors import NotReady
 from paramserver.monitor import RunPage
 from paramserver.peer import Peer
-from paramserver.training import Plan, Task, missing_peers
+from paramserver.training import BasePlan, missing_peers
 
 FIRST_NOTICE_AFTER = 0.5
 NOTICE_INTERVAL = 10.0
@@ -36,7 +36,7 @@ async def existing_cluster(
 
 
 async def spec_for_cluster(
-    peer: Peer, cluster: ClusterConfig, plan: Plan[Task], page: RunPage
+    peer: Peer, cluster: ClusterConfig, plan: BasePlan[RunSpec], page: RunPage
 ) -> RunSpec:
     """Wait for ``cluster.min_workers`` workers and a shard, and return the run's specification.
 
@@ -70,7 +70,7 @@ def _count_peers(peer: Peer, run: str) -> tuple[int, int]:
 
 
 def _missing(
-    cluster: ClusterConfig, plan: Plan[Task], join: str | None, workers: int, shards: int
+    cluster: ClusterConfig, plan: BasePlan[RunSpec], join: str | None, workers: int, shards: int
 ) -> tuple[str, str]:
     """Describe the peers that a cluster is missing for a run, and the commands that start them."""
     address = join or cluster.zookeeper.address or ""
@@ -89,7 +89,7 @@ def _missing(
     )
 
 
-def _without_cluster(cluster: ClusterConfig, plan: Plan[Task]) -> str:
+def _without_cluster(cluster: ClusterConfig, plan: BasePlan[RunSpec]) -> str:
     """Return advice on how to train on this machine instead."""
     if plan.resume is None:
         return "train on this machine without --join and --zookeeper"
@@ -99,7 +99,7 @@ def _without_cluster(cluster: ClusterConfig, plan: Plan[Task]) -> str:
     return f"resume on this machine with `{command}`"
 
 
-async def _wait_for_peers(peer: Peer, cluster: ClusterConfig, plan: Plan[Task]) -> None:
+async def _wait_for_peers(peer: Peer, cluster: ClusterConfig, plan: BasePlan[RunSpec]) -> None:
     """Wait until the cluster has the workers and the shard that the run needs.
 
     Raises:

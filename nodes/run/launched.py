@@ -21,7 +21,7 @@ from paramserver.config import (
 from paramserver.monitor import RunPage
 from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict, register_local_run
 from paramserver.scheduler import RunDocument
-from paramserver.training import Driver, Plan, Result, Task
+from paramserver.training import BaseDriver, BasePlan, Result
 
 
 def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:
@@ -125,7 +125,7 @@ class LaunchedPeers:
         finally:
             result.replaced_peers = self.supervisor.replaced
 
-    def spec(self, plan: Plan[Task]) -> RunSpec:
+    def spec(self, plan: BasePlan[RunSpec]) -> RunSpec:
         """Return the run's specification, which lets it start once enough of its peers have joined."""
         least = max(self._min_workers, self._awaited)
         build = partial(plan.spec, min_workers=least, min_shards=self._min_shards)
@@ -137,7 +137,7 @@ class LaunchedPeers:
             else build(workers=max(len(self._peers.workers), least))
         )
 
-    def begin_attempt(self, driver: Driver) -> None:
+    def begin_attempt(self, driver: BaseDriver) -> None:
         """Set how many workers and shards the driver waits for before it starts or restarts training.
 
         Peers that are leaving, or that could not be restarted, are not waited for.

@@ -24,7 +24,7 @@ from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
 from paramserver.base import echo, nonblocking_echo
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
-from paramserver.config import read_secret
+from paramserver.config import RunSpec, read_secret
 from paramserver.errors import (
     BadCheckpoint,
     NotReady,
@@ -39,19 +39,17 @@ from paramserver.monitor import (
     TensorBoardWriter,
     Tracker,
     Writer,
-    is_predictable,
 )
 from paramserver.peer import create_launcher
 from paramserver.training import (
     EVENTS_FILE,
     RESULT_FILE,
     RUNS,
+    BasePlan,
     EventStream,
-    Plan,
     Result,
     RunDirectory,
     Sink,
-    Task,
 )
 from paramserver_kernels.errors import KernelError
 
@@ -60,10 +58,11 @@ if TYPE_CHECKING:
     from paramserver.monitor import RunPage
     from paramserver.peer import Peer
     from paramserver.scheduler import RunDocument
-    from paramserver.training import Driver, StateListener
+    from paramserver.training import BaseDriver, StateListener
 
 
-T = TypeVar("T", bound=Task)
+P = TypeVar("P", bound=BasePlan[RunSpec])
+D = TypeVar("D", bound="BaseDriver")
 STOPPED_EARLY = "stopped before the run started"
 
 
@@ -87,7 +86,7 @@ def record_outcome(result: Result) -> Iterator[None]:
             echo(str(error))
 
 
-class Session(ABC, Generic[T]):
+class Session(ABC, Generic[P]):
     """Manages one run from its preparation to its end.
 
     The caller prepares the session and awaits `run`. It may call `stop` or `cancel` from the same event
@@ -131,10 +130,10 @@ class Session(ABC, Generic[T]):
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
         self._directory = RunDirectory(self.directory, resuming=self._resuming)
         self._exit_stack = contextlib.ExitStack()
-        self._plan: Plan[T] | None = None
+        self._plan: P | None = None
         self._launched: Launch | None = None
         self._own_cluster = False
-        self._driver: Driver | None = None
+        self._driver: BaseDriver | None = None
         self._page: RunPage | None = None
         self._progress = ProgressDisplay()
         self._trackers: list[Tracker] = []
@@ -211,7 +210,7 @@ class Session(ABC, Generic[T]):
         read_secret(peer_config(settings), self._join)
         return True
 
-    def _commit(self, plan: Plan[T], config: CheckpointConfig) -> Plan[T]:
+    def _commit(self, plan: P, config: CheckpointConfig) -> P:
         """Make ``plan`` the session's plan, now that the run is ready to start, and return it.
 
         From now on the run's directory is kept even if the run fails. If the output is a URL, this
@@ -281,8 +280,12 @@ class Session(ABC, Generic[T]):
         result, plan = self.result, self._plan
         if result.time_breakdown is None or result.status == "failed" or plan is None:
             return None
-        plannable = not plan.script and is_predictable(plan.task.spec(plan.run, 1, None))
+        plannable = self._is_plannable(plan)
         return explain_speed(result.time_breakdown["total"], result.seconds, plannable=plannable)
+
+    def _is_plannable(self, plan: P) -> bool:
+        """Return True if ``paramserver plan`` can predict the run's speed."""
+        return False
 
     def _earlier_history(self) -> History:
         history = History()
@@ -312,16 +315,18 @@ class Session(ABC, Generic[T]):
 
     async def _drive(
         self,
-        plan: Plan[T],
+        driver_class: type[D],
+        plan: P,
         settings: RunSettings,
         peer: Peer,
         listener: StateListener,
         peers: LaunchedPeers | None = None,
-        on_driver: Callable[[Driver], None] = lambda _: None,
+        on_driver: Callable[[D], None] = lambda _: None,
     ) -> None:
         """Drive a run to its end, with a new attempt whenever slices are lost.
 
         Args:
+            driver_class: The driver for the kind of run that ``plan`` describes.
             plan: What to train.
             settings: The run's settings.
             peer: The driver's running peer.
@@ -330,7 +335,7 @@ class Session(ABC, Generic[T]):
             on_driver: Called with the driver of each attempt before it starts.
         """
         from nodes.run.joined import spec_for_cluster  # slow to import
-        from paramserver.training import Driver, drive
+        from paramserver.training import drive
 
         page = self._page
         assert page is not None
@@ -340,7 +345,7 @@ class Session(ABC, Generic[T]):
                 peers.observe(state)
             listener(state)
 
-        def on_attempt(driver: Driver) -> None:
+        def on_attempt(driver: D) -> None:
             self._driver, page.waits_for = driver, driver.waits_for
             on_driver(driver)
             if peers is not None:
@@ -351,10 +356,10 @@ class Session(ABC, Generic[T]):
             spec = await spec_for_cluster(peer, settings.cluster, plan, page)
             members = peer.coordinator.members.current.values()
             self.result.peers = sum(bool(one.roles) and not one.leaving for one in members)
-            driver = Driver(plan, spec, peer, self.directory, on_state)
+            driver = driver_class(plan, spec, peer, self.directory, on_state)
         else:
             spec, check = peers.spec(plan), peers.supervisor.check
-            driver = Driver(plan, spec, peer, self.directory, on_state, check)
+            driver = driver_class(plan, spec, peer, self.directory, on_state, check)
         if (restarts := settings.train.max_restarts) is None:
             restarts = self.MAX_RESTARTS if self._own_cluster else self.MAX_RESTARTS_IN_CLUSTER
         await drive(driver, self.result, on_attempt, restarts=restarts)

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
         StoredDriver,
         adopt_checkpoint,
     )
+    from paramserver.training.driver.base import BaseDriver, StateListener, missing_peers
     from paramserver.training.driver.best_model import link, read_validation, set_aside
     from paramserver.training.driver.directory import (
         LOCK_FILE,
@@ -48,11 +49,12 @@ if TYPE_CHECKING:
         is_locked,
         require_unlocked,
     )
-    from paramserver.training.driver.driver import Driver, StateListener, missing_peers
+    from paramserver.training.driver.driver import Driver
     from paramserver.training.driver.ownership import discard, read_submitted, withdraw
-    from paramserver.training.driver.plan import Plan, Resume, new_run_name
+    from paramserver.training.driver.plan import BasePlan, Plan, Resume, ScriptPlan, new_run_name
     from paramserver.training.driver.restarts import drive
     from paramserver.training.driver.rollback import roll_back
+    from paramserver.training.driver.script_driver import ScriptDriver
     from paramserver.training.events import (
         EVENTS_FILE,
         Event,
@@ -75,6 +77,7 @@ if TYPE_CHECKING:
         LocalCompute,
         LocalSteps,
         MicrobatchInfo,
+        ReplicaTask,
         ReportActivity,
         RowGradient,
         RowReader,

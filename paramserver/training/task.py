@@ -21,16 +21,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from paramserver.base import Floats, Span
-from paramserver.config import Ids, TableRunSpec
+from paramserver.config import Ids, RunSpec, ScriptRunSpec, TableRunSpec
 from paramserver.scheduler import Split
 from paramserver_kernels.codec import CodecRunner
 
 if TYPE_CHECKING:  # slow to import, and models import this module
     from paramserver.checkpoint import Checkpoint
     from paramserver.training.context import PeerContext
+
+S_co = TypeVar("S_co", bound=RunSpec, covariant=True)
 
 MAX_PROBED_PARAMETERS = 1 << 22
 """Larger models are not evaluated on the driver, because that would take seconds."""
@@ -425,14 +427,11 @@ class RunSolver(Protocol):
         """Write the solver's state as files in ``directory``, which become part of a checkpoint."""
 
 
-class Task(Protocol):
-    """The interface through which a run's driver uses the model and the data that it trains.
+class BaseTask(Protocol[S_co]):
+    """What a run trains: a `Task` if the shards hold the weights, or else a `ReplicaTask`."""
 
-    All methods except `spec`, `blobs` and `solver` may block.
-    """
-
-    def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
-        """Describe the run: its table, optimizer, dataset sizes and data fingerprint.
+    def spec(self, name: str, workers: int, microbatches: int | None) -> S_co:
+        """Describe the run. A `Task` gives its table, optimizer, dataset sizes and data fingerprint.
 
         Args:
             name: The run's name.
@@ -443,6 +442,24 @@ class Task(Protocol):
         Raises:
             ConfigurationError: The task cannot be trained with these settings.
         """
+
+
+class ReplicaTask(BaseTask[ScriptRunSpec], Protocol):
+    """The interface through which the driver uses a script, whose workers each hold the whole state."""
+
+    def export_model(self, state: Path, path: Path) -> None:
+        """Write the model in the script's saved ``state`` to ``path``. This method may block.
+
+        Raises:
+            NotReady: The file cannot be written, for example because the disk is full.
+        """
+
+
+class Task(BaseTask[TableRunSpec], Protocol):
+    """The interface through which a run's driver uses the model and the data that it trains.
+
+    It inherits `BaseTask.spec`. All methods except `spec`, `blobs` and `solver` may block.
+    """
 
     def blobs(self) -> Mapping[str, Path]:
         """Return the files that workers may download, by `paramserver.base.files.content_hash`.

@@ -22,7 +22,7 @@ from paramserver.base import new_identity, record_echo, suppress_echo
 from paramserver.errors import ConfigurationError
 from paramserver.monitor import RunPage
 from paramserver.peer import LOOPBACK, Peer
-from paramserver.training import EventStream, Plan, WorkerRole
+from paramserver.training import Driver, EventStream, Plan, WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 
 
@@ -49,7 +49,7 @@ class _Session(TrainingSession):
             open_optimizer_device=partial(open_optimizer_device, device.select, device.target_cpu),
         )
         async with peer.running():
-            await self._drive(plan, recipe, peer, stream)
+            await self._drive(Driver, plan, recipe, peer, stream)
 
 
 class _Runner(Runner):

@@ -45,6 +45,7 @@ from paramserver.errors import (
     ParamserverError,
     UserError,
 )
+from paramserver.monitor import is_predictable
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
 from paramserver_kernels.operating_system import allowed_cores
@@ -64,7 +65,7 @@ def _publish(dataset: Dataset, location: str | None) -> None:
         echo(f"cluster.shared_cache: {error}; the workers fetch the data from this machine instead")
 
 
-class TrainingSession(Session[RecipeTask]):
+class TrainingSession(Session[Plan[RecipeTask]]):
     """A `Session` that trains the built-in model that a recipe describes."""
 
     def prepare(
@@ -311,21 +312,25 @@ class TrainingSession(Session[RecipeTask]):
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
 
+    def _is_plannable(self, plan: Plan[RecipeTask]) -> bool:
+        return is_predictable(plan.task.spec(plan.run, 1, None))
+
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
         from nodes.builtin.driver.detached.submitting import standing_by  # slow to import
         from nodes.run import LaunchedPeers, existing_cluster, new_cluster
+        from paramserver.training import Driver
 
         recipe, launch = plan.task.recipe, self._launched
         if launch is not None:
             async with new_cluster(recipe, plan.run, launch.host, page) as (peer, bootstrap):
                 peers = LaunchedPeers(recipe.cluster, launch, peer, bootstrap)
                 async with peers.running(self.result):
-                    await self._drive(plan, recipe, peer, stream, peers)
+                    await self._drive(Driver, plan, recipe, peer, stream, peers)
         else:
             async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
-                await self._drive(plan, recipe, peer, stream)
+                await self._drive(Driver, plan, recipe, peer, stream)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         plan, result = self._plan, self.result

@@ -26,7 +26,6 @@ from nodes.frameworks.settings import (
     script_hash,
     stored_script_config,
 )
-from nodes.frameworks.state import export_model
 from nodes.frameworks.task import ScriptTask
 from nodes.run import (
     LaunchedPeers,
@@ -42,7 +41,7 @@ from nodes.run import (
 )
 from paramserver.base import cancel_and_wait, echo, pluralize
 from paramserver.checkpoint import STATE_FILE
-from paramserver.config import TlsConfig, is_loopback, split_address, to_options
+from paramserver.config import ScriptRunSpec, TlsConfig, is_loopback, split_address, to_options
 from paramserver.errors import (
     BadCheckpoint,
     ParamserverError,
@@ -54,12 +53,12 @@ from paramserver.monitor import RunPage
 from paramserver.peer import BootstrapInfo, Peer, Supervisor
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
-from paramserver.training import EVENTS_FILE, RUNS, Driver, EventStream, Plan
+from paramserver.training import EVENTS_FILE, RUNS, EventStream, ScriptDriver, ScriptPlan
 
 log = logging.getLogger(__name__)
 
 
-class ScriptSession(Session[ScriptTask]):
+class ScriptSession(Session[ScriptPlan]):
     """The driver's session for the run of a script. The arguments are those of `Session`."""
 
     MAX_RESTARTS_IN_CLUSTER = Session.MAX_RESTARTS  # the loss of all workers needs a restart too
@@ -145,7 +144,7 @@ class ScriptSession(Session[ScriptTask]):
             roster.observe(state)
             stream(state)
 
-        def on_attempt(driver: Driver) -> None:
+        def on_attempt(driver: ScriptDriver) -> None:
             roster.begin_attempt()
             states.begin_attempt(driver)
 
@@ -165,7 +164,9 @@ class ScriptSession(Session[ScriptTask]):
                     description = await service.wait_for_description(launch.peers.min_workers)
                     plan = self._make_plan(description, peer)
                     async with self._stopping_on_failure(service):
-                        await self._drive(plan, config, peer, on_state, peers, on_attempt)
+                        await self._drive(
+                            ScriptDriver, plan, config, peer, on_state, peers, on_attempt
+                        )
                     if result.status == "done":
                         end = ScriptEnd(0)
                         await service.finish()
@@ -238,10 +239,10 @@ class ScriptSession(Session[ScriptTask]):
             async with new_cluster(config, run, self._launched.host, page, shared=True) as cluster:
                 yield cluster
 
-    def _make_plan(self, description: Description, peer: Peer) -> Plan[ScriptTask]:
+    def _make_plan(self, description: Description, peer: Peer) -> ScriptPlan:
         """Plan the run of the script that the workers have described, and print a summary."""
         config, checkpoint, run = self._config, self._checkpoint, self.result.run
-        resumed = checkpoint.spec if checkpoint is not None else None
+        resumed = checkpoint.spec_as(ScriptRunSpec) if checkpoint is not None else None
         code = self._project.snapshot.manifest.code_hash() if self._project is not None else None
         if resumed is not None and resumed.recipe.get("code_hash") != code:
             echo(
@@ -251,14 +252,13 @@ class ScriptSession(Session[ScriptTask]):
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         task.spec(run, workers, None)  # raises for microbatches that do not fit the script
-        plan = Plan(
+        plan = ScriptPlan(
             task,
             run,
             config.checkpoint.every,
             config.checkpoint.keep,
             cluster_options=self._resume_options(),
             script=tuple(self._script),
-            export_state=export_model,
         )
         if checkpoint is not None:
             stored = stored_script_config(checkpoint)

@@ -24,7 +24,7 @@ from paramserver.base import LONG_POLL_FRACTION, cancel_and_wait
 from paramserver.checkpoint import STATE_FILE
 from paramserver.errors import BadMessage, Rejected, StorageFailed
 from paramserver.rpc import Request, Response, handles
-from paramserver.training import Driver, link
+from paramserver.training import ScriptDriver, link
 
 PREFIX = ".states-"
 
@@ -41,7 +41,7 @@ class StateService:
 
     def __init__(self, directory: Path) -> None:
         self.folder = directory.absolute() / f"{PREFIX}{secrets.token_hex(8)}"
-        self._driver: Driver | None = None
+        self._driver: ScriptDriver | None = None
         self._publishing: dict[str, asyncio.Task[None]] = {}
         self._loading: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -64,14 +64,14 @@ class StateService:
         finally:
             shutil.rmtree(self.folder, ignore_errors=True)
 
-    def begin_attempt(self, driver: Driver) -> None:
+    def begin_attempt(self, driver: ScriptDriver) -> None:
         """Serve the attempt of ``driver``, and refuse the workers of earlier attempts."""
         self._driver, self._loading = driver, None
         for file in self.folder.glob("start-*"):
             file.unlink(missing_ok=True)
         self._replace_generation(None)
 
-    def _driver_of(self, attempt: int) -> Driver:
+    def _driver_of(self, attempt: int) -> ScriptDriver:
         if self._driver is None or self._driver.spec.attempt != attempt:
             raise Rejected(f"attempt {attempt} of the run has ended")
         return self._driver
@@ -89,7 +89,7 @@ class StateService:
             where = self.folder.parent
             raise StorageFailed(f"cannot keep the script's state in {where}: {error}") from None
 
-    async def _is_pending(self, task: asyncio.Task[None], driver: Driver) -> bool:
+    async def _is_pending(self, task: asyncio.Task[None], driver: ScriptDriver) -> bool:
         """Wait for ``task`` for as long as a request may be held, and raise its error if it has one."""
         if not task.done():
             self._tasks.add(task)
@@ -134,7 +134,7 @@ class StateService:
             task = self._publishing[message.file] = asyncio.create_task(self._keep(message, driver))
         return Response(StatePiece(pending=await self._is_pending(task, driver)))
 
-    async def _keep(self, message: PublishState, driver: Driver) -> None:
+    async def _keep(self, message: PublishState, driver: ScriptDriver) -> None:
         """Move a worker's file to the places of its purposes, and commit it if it is a checkpoint."""
         file, state = self.folder / message.file, self.folder / f"at-{message.file}" / STATE_FILE
         with self._storage():

@@ -15,11 +15,12 @@ import contextlib
 import logging
 import os
 import re
+import shlex
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from paramserver.base import open_atomic, pluralize
 from paramserver.checkpoint.log import CheckpointLog, LogPosition, parse_position
@@ -32,6 +33,8 @@ from paramserver.errors import BadCheckpoint, StorageFailed
 from paramserver.scheduler import SavedProgress
 
 log = logging.getLogger(__name__)
+
+S = TypeVar("S", bound=RunSpec)
 
 CHECKPOINTS_DIR = "checkpoints"
 MODEL_FILE = "model.safetensors"
@@ -78,6 +81,19 @@ class Checkpoint:
             raise BadCheckpoint(f"{checkpoints.location} has the checkpoints of a table, not a run")
         home, progress = parse_location(checkpoints.location).parent, manifest.run.progress
         return cls(checkpoints, manifest, manifest.run.spec, progress.to_dict(), home, older)
+
+    def spec_as(self, kind: type[S]) -> S:
+        """Return `spec` to a caller that can use only one kind of run.
+
+        Raises:
+            BadCheckpoint: The other kind of run has written the checkpoint.
+        """
+        if not isinstance(self.spec, kind):
+            command = self.spec.RESUME_COMMAND.format(shlex.quote(str(self.home)))
+            raise BadCheckpoint(
+                f"checkpoint {self.directory} is {self.spec.ORIGIN}: use `{command}`"
+            )
+        return self.spec
 
     @property
     def directory(self) -> Path:

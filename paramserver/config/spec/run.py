@@ -187,6 +187,11 @@ class RunSpec(FrozenModel):
         recipe: The workers' configuration; the scheduler and the shards do not read it.
     """
 
+    ORIGIN: ClassVar[str]
+    """How an error message describes a checkpoint of this kind of run."""
+    RESUME_COMMAND: ClassVar[str]
+    """The command that resumes this kind of run, with ``{}`` for its directory."""
+
     name: Annotated[str, Field(max_length=128, pattern=r"^[A-Za-z0-9_-][A-Za-z0-9._-]*$")]
     attempt: Attempt = 1
     task: TaskKind = RECIPE_TASK
@@ -270,6 +275,9 @@ class TableRunSpec(RunSpec):
         follows: True if the epochs are only a first fit, after which the run learns each file that its
             driver names, until it is stopped.
     """
+
+    ORIGIN: ClassVar[str] = "not a script's"
+    RESUME_COMMAND: ClassVar[str] = "paramserver train --resume {}"
 
     table: TableSpec
     staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4
@@ -387,6 +395,9 @@ class ScriptRunSpec(RunSpec):
         compression: How the workers compress what they send to the reducers, if at all.
         uses_diloco: True if the workers train on their own between rounds of DiLoCo.
     """
+
+    ORIGIN: ClassVar[str] = "a script's"
+    RESUME_COMMAND: ClassVar[str] = "paramserver run --resume {} SCRIPT ARGS"
 
     task: Literal["script"] = SCRIPT_TASK
     microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1

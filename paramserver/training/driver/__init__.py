@@ -3,9 +3,10 @@
 The driver does not assign work or take part in training steps. That is done by `paramserver.scheduler`
 and `paramserver.training.worker`.
 
-- `driver` drives one attempt of a run. Start reading there.
+- `base` drives one attempt of a run. Start reading there. `driver` extends it for runs whose weights
+  are in a table, and `script_driver` for scripts.
 - `plan` describes what to train and where to start, and `restarts` begins new attempts.
 - `ownership` decides which driver owns a run, and fences earlier drivers.
-- `saver` decides when and how to write checkpoints and models, and `script_saver` does so for scripts.
+- `saver` writes checkpoints and models. `table_saver` and `script_saver` extend it likewise.
 - `best_model` and `directory` manage the files in the run's directory.
 """

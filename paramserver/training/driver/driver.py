@@ -1,262 +1,102 @@
-"""Drive one attempt of a run: submit it, follow it to its end, save its model, and withdraw it."""
+"""The driver of a run whose weights are in a table."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from paramserver.base import (
-    PROBE_TIMEOUT,
-    PauseAwareClock,
     Span,
-    cancel_and_wait,
-    describe_shortfall,
     echo,
-    pluralize,
-    root_cause,
 )
-from paramserver.checkpoint import BEST_FILE, RunLog, open_log
-from paramserver.client import SCHEDULER_UNAVAILABLE
-from paramserver.cluster import MAX_QUEUED_RUNS, STARVED, ClusterMap, MemberInfo, read_map
-from paramserver.cluster.messages import Probe
-from paramserver.config import RunSpec
+from paramserver.checkpoint import BEST_FILE
+from paramserver.config import RunSpec, TableRunSpec
 from paramserver.errors import (
-    BadVersion,
-    Diverged,
-    NoContact,
     ParamserverError,
-    RequestFailed,
-    ShardFull,
     SlicesLost,
-    StoreError,
-    TryAgain,
-    UnknownTable,
-    error_class,
 )
 from paramserver.scheduler import (
     RunDocument,
     epoch_ends,
     evaluation_ranges,
-    microbatches_setting,
 )
 from paramserver.scheduler.messages import (
-    AwaitDirective,
-    Directive,
     FetchEvalStats,
-    Outcome,
-    StopRun,
 )
 from paramserver.training.blobs.server import BlobServer
 from paramserver.training.context import PeerContext
+from paramserver.training.driver.base import BaseDriver, StateListener
 from paramserver.training.driver.best_model import set_best_aside
 from paramserver.training.driver.follower import Follower, Rewound
 from paramserver.training.driver.ownership import (
     can_adopt,
-    read_submitted,
-    taken_over,
-    wait_for_turn,
-    withdraw,
 )
-from paramserver.training.driver.plan import Plan, Resume
-from paramserver.training.driver.saver import RunSaver
-from paramserver.training.driver.script_saver import ScriptSaver
+from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.table_saver import TableSaver
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, Task
 
 log = logging.getLogger(__name__)
 
-WARN_UNREACHABLE_AFTER = 3.0
-"""Seconds before an unreachable run is logged; a scheduler failover takes less."""
-MAX_SUBMISSIONS = 5
-"""How often a driver tries to write a run's specification if other peers change it concurrently."""
 
-StateListener = Callable[[RunDocument], None]
-"""Callback that receives each run state that the driver fetches."""
+class Driver(BaseDriver):
+    """Drives one attempt of a run whose weights are in a table; see `BaseDriver` for the arguments.
 
-
-class Driver:
-    """Drives one attempt of a run. Create it on the event loop.
-
-    Args:
-        plan: What to train, and where to start.
-        spec: The attempt's specification, from `Plan.spec`.
-        peer: A running peer that holds no slices and is not a leader candidate.
-        output: The run's directory, which must exist.
-        listener: Called with each new state of the run.
-        poll_peers: Called before each request to the scheduler. Raises if child processes that the
-            run needs have exited; returns True if any of them reported startup progress.
-
-    Attributes:
-        started: True once the scheduler has replied.
+    It also serves the task's blobs, runs its solver, feeds a follow run, and merges the test report.
+    Because the shards hold the run's state, it can continue an attempt whose driver has died.
     """
+
+    plan: Plan[Task]
+    _spec: TableRunSpec
 
     def __init__(
         self,
         plan: Plan[Task],
-        spec: RunSpec,
+        spec: TableRunSpec,
         peer: PeerContext,
         output: Path,
         listener: StateListener,
         poll_peers: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.plan, self.output = replace(plan, log=plan.log or RunLog(open_log(output))), output
-        self.started = False
-        self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
-        self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
-        kinds = plan.resume.checkpoint.run.get("kinds", ()) if plan.resume is not None else ()
-        self._device_kinds = frozenset(kinds if spec.table.consistency == "bsp" else ())
-        self._stop_reason: str | None = None
-        self._stop_timeout: asyncio.Timeout | None = None
-        self._long_poll: asyncio.Timeout | None = None  # lets `stop` interrupt it
-        self._announced_wait: str | None = None
-        self._unreachable = self._warned_unreachable = self._warned_idle = False
+        super().__init__(plan, spec, peer, output, listener, poll_peers)
         self._solver: RunSolver | None = None
         self._solving: asyncio.Task[None] | None = None
         self._follower: Follower | None = None
-        self._saver: RunSaver | None = None
-        self._commit: asyncio.Task[None] | None = None  # of the latest state of a script
-        self._committing = asyncio.Lock()
-        self._loop = asyncio.get_running_loop()
-        self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
+        self._has_adopted = False
 
-    def next_attempt(self, resume: Resume | None) -> Driver:
-        """Return a driver for the run's next attempt, which starts from scratch without ``resume``."""
-        last = self._spec
-        plan = replace(self.plan, resume=resume, weights=None if resume else self.plan.weights)
-        spec = plan.spec(
-            workers=last.workers,
-            microbatches=last.table.microbatches,
-            min_workers=last.min_workers,
-            max_workers=last.max_workers,
-            min_shards=last.min_shards,
+    async def _choose_attempt(self, previous: RunSpec | None) -> RunSpec:
+        spec = self._spec
+        self._has_adopted = isinstance(previous, TableRunSpec) and await can_adopt(
+            self._peer, spec, previous, self.output / BEST_FILE, self.plan.restores_best
         )
-        spec = spec.model_copy(update={"attempt": max(spec.attempt, last.attempt + 1)})
-        driver = Driver(plan, spec, self._peer, self.output, self._listener, self._poll_peers)
-        driver._stop_reason = self._stop_reason
-        return driver
+        if previous is not None and self._has_adopted:
+            return previous.model_copy(update={"driver": spec.driver, "tenure": spec.tenure})
+        return await super()._choose_attempt(previous)
 
-    def require_peers(self, *, workers: int, shards: int) -> None:
-        """Set how many workers and shards the attempt waits for before it starts."""
-        peers = {"workers": workers, "min_workers": workers, "min_shards": shards}
-        self._spec = self._spec.model_copy(update=peers)
+    async def _begin_attempt(self) -> None:
+        spec = self._spec
+        if self._has_adopted:
+            self.plan = replace(self.plan, resume=None)
+            echo(
+                f"run {spec.name}: continuing attempt {spec.attempt} from its state in the cluster"
+            )
+            return
+        await super()._begin_attempt()
+        if self.plan.resume is None:  # an attempt may have died before its first checkpoint
+            set_best_aside(self.output)
+        elif self.plan.tenure:  # only now does a successor know that it needs the checkpoint
+            checkpoint = self.plan.resume.checkpoint
+            echo(f"resuming from {checkpoint.directory}, at step {checkpoint.step}")
 
-    @property
-    def spec(self) -> RunSpec:
-        """The attempt's specification. Its attempt number may grow when the run is submitted."""
-        return self._spec
-
-    async def commit_state(self, file: Path, step: int, outcome: Outcome | None) -> None:
-        """Commit the state that a script has saved after ``step`` steps as the run's next checkpoint.
-
-        As with any periodic checkpoint, a failure of the storage is only logged and reported.
-
-        Args:
-            file: The state, with the name `STATE_FILE`. It must stay in place until the next call has
-                returned or the attempt has ended.
-            step: The number of steps that the script had taken.
-            outcome: How the worker is about to end, if this state is its last.
-
-        Raises:
-            TryAgain: The attempt has ended, or its scheduler is unreachable.
-            LockLost: Another driver has taken over the run's checkpoints.
-        """
-        async with self._committing:
-            ending = None
-            if isinstance(self._saver, ScriptSaver) and outcome in ("done", "stopped"):
-                ending = await self._saver.fetch_ending(outcome, self._final_timeout)
-            if isinstance(self._saver, ScriptSaver):
-                commit = self._commit = asyncio.create_task(self._saver.commit(file, step, ending))
-                await asyncio.wait({commit})
-                if not commit.cancelled():
-                    return commit.result()
-        raise TryAgain(f"attempt {self._spec.attempt} of run {self._spec.name} has ended")
-
-    @property
-    def may_have_trained(self) -> bool:
-        """True if the attempt may have steps to save, so that it needs `stop` rather than cancellation.
-
-        Workers do not wait for the driver, unless it has to load their weights. A script may thus
-        finish an epoch while the driver, whose first request came too early, has not `started` yet.
-        """
-        is_placed = self._peer.view.map.has_run(self._spec.name, self._spec.attempt)
-        return self.started or (is_placed and self._saver is not None and self._saver.has_loaded)
-
-    @property
-    def stopping(self) -> bool:
-        """True once `stop` has been called."""
-        return self._stop_reason is not None
-
-    def stop(self, reason: str) -> None:
-        """Request a graceful stop. An unreachable run gets one more request timeout to respond."""
-        if self._long_poll is not None and not self.stopping:
-            self._long_poll.reschedule(self._loop.time())
-        self._stop_reason = reason
-        self._arm_stop_timeout()
-
-    @property
-    def _is_starved(self) -> bool:
-        """True if the run has started, but all workers are busy with other runs."""
-        entry = self._peer.view.map.runs.get(self._spec.name)
-        return entry is not None and entry.starved
-
-    def _behind_others(self) -> str | None:
-        """Describe what this run waits for if other runs are holding it up; otherwise return None."""
-        cluster_map, name = self._peer.view.map, self._spec.name
-        if name in cluster_map.runs:
-            return STARVED if cluster_map.runs[name].starved else None
-        if (queued := cluster_map.queued(name)) is not None:
-            return queued.waits_for if queued.behind_others else None
-        full = len(cluster_map.queue) >= MAX_QUEUED_RUNS and not self.started
-        return "a place in the queue" if full else None
-
-    def _announce_wait(self) -> None:
-        """Tell the user each new reason for which this run waits for other runs."""
-        reason, last = self._behind_others(), self._announced_wait
-        self._announced_wait = reason
-        if reason not in (None, last):
-            state = "paused" if self._is_starved else "queued"
-            echo(f"run {self._spec.name} is {state}: waiting for {reason}")
-
-    def waits_for(self) -> str | None:
-        """Describe what the run is waiting for; return None if it is in progress."""
-        if (queued := self._peer.view.map.queued(self._spec.name)) is not None:
-            return queued.waits_for
-        if (reason := self._behind_others()) is not None:
-            return reason
-        if self._unreachable:
-            return "an unreachable peer"
-        if self.started:
-            return None
-        spec, members = self._spec, self._peer.coordinator.members.current.values()
-        missing = missing_peers(members, spec.name, spec.task, spec.min_workers, spec.min_shards)
-        return missing or "the cluster to start it"
-
-    async def run(self, result: Result) -> Result:
-        """Submit the run, follow it to its end, and save its model.
-
-        Args:
-            result: Updated as the run progresses, so it is meaningful after an error too.
-
-        Returns:
-            ``result``, whose status is "failed" if the scheduler ended the run with an error.
-
-        Raises:
-            SlicesLost: All replicas of some slice, or of a script's state, are gone.
-            TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
-            UserError: Another driver owns the run, or the cluster rejected its specification.
-            Rewound: A follow run needs another attempt, from its newest version.
-        """
-        result.approximation = self._spec.approximation
-        await self._submit()
-        saver = None
+    async def _drive(self, result: Result) -> None:
+        checkpoint = self.plan.resume.checkpoint if self.plan.resume is not None else None
+        self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
+        saver = TableSaver(self.plan, self._spec, self._peer, self.output, self._solver)
+        self._saver = saver
         try:
-            checkpoint = self.plan.resume.checkpoint if self.plan.resume is not None else None
-            self._solver = self.plan.task.solver(self._spec, self._peer, checkpoint)
-            kind = ScriptSaver if self._spec.runs_script else RunSaver
-            saver = self._saver = kind(self.plan, self._spec, self._peer, self.output, self._solver)
             if self._spec.follows:
                 self._follower = Follower(
                     self.plan, self._spec, self._peer, self.output, saver, self._fetch_test_payloads
@@ -264,89 +104,43 @@ class Driver:
             async with asyncio.TaskGroup() as group:
                 serving = group.create_task(self._serve_blobs())
                 feeding = group.create_task(self._follower.run()) if self._follower else None
-                try:
-                    state = await self._follow(result, saver, group)
-                except (SlicesLost, TryAgain):
-                    if not isinstance(saver, ScriptSaver) or saver.ending is None:
-                        raise
-                    result.update(state := saver.ending)
-                    self._listener(state)
+                state = await self._follow(result, saver, group)
                 serving.cancel()
                 if self._follower is not None and feeding is not None:
                     async with self._follower.committing:
                         feeding.cancel()
                 if self._solving is not None:
                     await self._finish_solver(self._solving, result)
-            async with self._committing:
+            if self._solver is not None:
+                result.objective, result.loss, reason = self._solver.outcome
+                result.stopped_because = result.stopped_because or reason
+            if self._follower is not None and self._follower.newest is not None:
+                await saver.export_version(result)
+            else:
+                await self._add_test_report(result)
                 await self._finish(result, state, saver)
         except BaseExceptionGroup as errors:
             if self._follower is not None and errors.subgroup((Rewound, SlicesLost)):
                 await self._follower.settle()
-            raise root_cause(errors) from errors
+            raise
         finally:
             self._saver = None
-            if self._commit is not None and not self._commit.done():
-                await cancel_and_wait(self._commit)
-            if saver is not None:
-                saver.close()
-            await self._withdraw()
-        return result
+            saver.close()
+
+    async def _observe(self, result: Result, state: RunDocument, group: asyncio.TaskGroup) -> None:
+        if self._solver is not None and self._solving is None:
+            self._solving = group.create_task(self._detect_lost_slices(self._solver.run))
+        if self._follower is not None:
+            await self._follower.observe(state)
+        await super()._observe(result, state, group)
 
     async def _serve_blobs(self) -> None:
         """Serve the task's blobs, if it has any, until cancelled."""
-        peer, spec = self._peer, self._spec
+        peer = self._peer
+        spec = self._spec
         if (blobs := self.plan.task.blobs()) or spec.follows:
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
             await server.run(peer.handlers)
-
-    async def _finish(self, result: Result, state: RunDocument, saver: RunSaver) -> None:
-        """Complete the result of a finished run, and save the best weights that it left."""
-        if result.failed_with(NoContact):
-            result.error = self._explain_no_contact() or result.error
-        if self._solver is not None:
-            result.objective, result.loss, reason = self._solver.outcome
-            result.stopped_because = result.stopped_because or reason
-        if self._follower is not None and self._follower.newest is not None:
-            await saver.export_version(result)
-        elif result.steps and result.status != "failed":
-            await self._add_test_report(result)
-            await self._detect_lost_slices(lambda: saver.save_final(result, self._final_timeout))
-        elif result.failed_with(Diverged):
-            fallback = await saver.save_fallback(result)
-            advice = f"kept {fallback}" if fallback else "no model was saved before that"
-            trained = any(end["pretraining"] is None for end in epoch_ends(state)[:-1])
-            if not fallback and trained and not self._spec.validation_examples:
-                advice += ": set data.validation = 0.1 to keep the best model"
-            result.error = f"{result.error}; {advice}"
-        elif result.steps and self._can_resume(result):
-            directory, _ = await saver.checkpoint()
-            result.checkpoint = str(directory) if directory is not None else None
-
-    def _explain_no_contact(self) -> str | None:
-        """Name a worker that is in the cluster although the scheduler never heard from it, if any."""
-        spec, members = self._spec, self._peer.coordinator.members.current
-        workers = sorted(name for name in members if members[name].serves(spec.name, spec.task))
-        if not workers or (scheduler := self._peer.view.map.scheduler(spec.name)) is None:
-            return None
-        return (
-            f"worker {workers[0]} has joined the cluster, but did not reach the run's scheduler at "
-            f"{scheduler.address} within {spec.recovery_timeout:g} s: on that worker's machine, "
-            "test the network with `paramserver doctor --join` (or --zookeeper)"
-        )
-
-    def _can_resume(self, result: Result) -> bool:
-        """Return True if a failed run should get a final checkpoint, so that it can be resumed.
-
-        That is the case if it failed for lack of workers, or because a shard had no room for more rows.
-        """
-        if not result.failed_with(ShardFull):
-            return result.failed_with(TryAgain)
-        # A checkpoint counts as progress, after which a detached run gets more tries.
-        return self.plan.resume is None or result.steps > self.plan.resume.checkpoint.run["steps"]
-
-    def _final_timeout(self) -> float:
-        """Return the seconds to wait for unreachable peers when saving the final model."""
-        return self._spec.recovery_timeout if not self.stopping else 0.0
 
     async def _finish_solver(self, solving: asyncio.Task[None], result: Result) -> None:
         """Let the solver of a finished run restore its best weights, if they will be saved."""
@@ -358,7 +152,7 @@ class Driver:
 
     async def _add_test_report(self, result: Result) -> None:
         """Add the task's detailed test metrics to the result; a failure only logs a warning."""
-        if result.test_loss is None:
+        if result.test_loss is None or not result.steps or result.status == "failed":
             return
         try:
             payloads = await self._fetch_test_payloads(self._spec.test_examples)
@@ -373,7 +167,8 @@ class Driver:
 
     async def _fetch_test_payload(self, start: int) -> bytes:
         """Download a worker's statistics for the range of test examples that begins at ``start``."""
-        name, payload = self._spec.name, b""
+        name = self._spec.name
+        payload = b""
         while True:
             request = FetchEvalStats(name, start, len(payload))
             address = self._peer.runs.address(name)
@@ -382,319 +177,12 @@ class Driver:
             if not reply.chunk or len(payload) >= reply.size:
                 return payload
 
-    async def _submit(self) -> None:
-        """Write the run's specification to the coordinator, and delete its previous outcome.
+    def _explain_no_model(self, state: RunDocument) -> str:
+        advice = super()._explain_no_model(state)
+        trained = any(end["pretraining"] is None for end in epoch_ends(state)[:-1])
+        if trained and not self._spec.validation_examples:
+            advice += ": set data.validation = 0.1 to keep the best model"
+        return advice
 
-        Raises:
-            UserError: Another live driver owns the run.
-        """
-        records, name = self._peer.coordinator.records, self._spec.name
-        for remaining in reversed(range(MAX_SUBMISSIONS)):
-            document, previous = await read_submitted(records, name)
-            await wait_for_turn(self._peer, self._spec, previous)
-            adopts = previous is not None and await can_adopt(
-                self._peer, self._spec, previous, self.output / BEST_FILE, self.plan.restores_best
-            )
-            if previous is not None and adopts:
-                spec = previous.model_copy(
-                    update={"driver": self._spec.driver, "tenure": self._spec.tenure}
-                )
-            else:
-                # An attempt that died before its first checkpoint may still be there, half restored.
-                last = max(await self._last_attempt(), previous.attempt if previous else -1)
-                spec = self._spec.model_copy(update={"attempt": max(self._spec.attempt, last + 1)})
-            try:
-                await records.replace_config(name, spec.model_dump(mode="json"), document)
-                break
-            except BadVersion:
-                if not remaining:
-                    raise
-        self._spec = spec
-        if adopts:
-            self.plan = replace(self.plan, resume=None)
-            echo(f"run {name}: continuing attempt {spec.attempt} from its state in the cluster")
-        else:
-            # Delete it last: otherwise the leader could reject the old configuration a second time.
-            await records.delete_outcome(name)
-            if self.plan.resume is None:  # an attempt may have died before its first checkpoint
-                set_best_aside(self.output)
-            elif self.plan.tenure:  # only now does a successor know that it needs the checkpoint
-                checkpoint = self.plan.resume.checkpoint
-                echo(f"resuming from {checkpoint.directory}, at step {checkpoint.step}")
-
-    async def _last_attempt(self) -> int:
-        """Return the run's last attempt in the cluster map, which this peer may not have yet."""
-        document, name = await self._peer.coordinator.records.map_document(), self._spec.name
-        maps = self._peer.view.map, document.parse(read_map) if document is not None else None
-        return max(one.last_attempt(name) for one in maps if isinstance(one, ClusterMap))
-
-    def _check_tenure(self) -> None:
-        """Check that the run in the cluster map is this driver's.
-
-        Raises:
-            LockLost: Another driver has taken the run over.
-            SlicesLost: Late shards have brought back an earlier run with this name and attempt.
-        """
-        if self._commit is not None and self._commit.done():
-            self._commit.result()
-        spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
-        if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
-            raise taken_over(spec.name)
-        is_same = run is not None and (run.attempt, run.tenure) == (spec.attempt, spec.tenure)
-        if run is not None and is_same and run.driver != spec.driver:
-            raise SlicesLost(
-                f"attempt {spec.attempt} of run {spec.name} is left over from before the "
-                "coordinator's restart"
-            )
-
-    async def _follow(
-        self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
-    ) -> RunDocument:
-        """Follow the run until it finishes, and return its final state.
-
-        Raises:
-            TryAgain: A stop was requested, and a peer that the run needs is unreachable.
-        """
-        limit = asyncio.timeout(None)
-        try:
-            async with limit:
-                self._stop_timeout = limit
-                return await self._poll_scheduler(result, saver, group)
-        except TimeoutError:
-            if not limit.expired():
-                raise
-            raise TryAgain(
-                f"run {self._spec.name} could not stop gracefully: a peer did not respond within "
-                f"{self._spec.timeout:g} s, so the steps since the last checkpoint are lost"
-            ) from None
-        finally:
-            self._stop_timeout = None
-
-    async def _poll_scheduler(
-        self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
-    ) -> RunDocument:
-        """Execute the scheduler's directives until the run finishes; checkpoints run in ``group``."""
-        name, timeout, pool = self._spec.name, self._spec.timeout, self._peer.pool
-        revision, stop_sent = -1, False
-        failing_since: float | None = None
-        while True:
-            if self._poll_peers():
-                failing_since = None
-            self._check_tenure()
-            self._announce_wait()
-            try:
-                address = self._peer.runs.address(name)
-                if self._stop_reason is not None and not stop_sent:
-                    await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
-                    stop_sent = self.started  # until then, an earlier attempt may have replied
-                if (directive := await self._next_directive(address, revision)) is None:
-                    continue
-                self._check_tenure()
-                if directive.attempt != self._spec.attempt:
-                    raise UnknownTable(f"run {name} is still at an earlier attempt")
-                if directive.lost:
-                    raise SlicesLost(str(directive.state["error"]))
-                await saver.restore(initializing=directive.initializing)
-                if directive.save_best is not None:
-                    await saver.save_best(directive.save_best)
-                if directive.state["steps"] == result.steps and not directive.finished:
-                    await self._probe_replicas()
-            except SCHEDULER_UNAVAILABLE as error:
-                await self._resubmit_if_wiped()
-                await self._raise_outcome()
-                failing_since = self._record_failure(failing_since, error)
-                await self._peer.maps.wait_for_newer(self._peer.view.map.revision, 0.2)
-                continue
-            await self._resubmit_if_wiped()
-            failing_since = None
-            self._record_success()
-            if self._solver is not None and self._solving is None:
-                self._solving = group.create_task(self._detect_lost_slices(self._solver.run))
-            revision = directive.revision
-            if self._follower is not None:
-                await self._follower.observe(directive.state)
-            result.update(directive.state)
-            self._listener(directive.state)
-            self._warn_about_workers(directive.state)
-            if directive.checkpoint is not None:
-                requested = directive.checkpoint_requested
-                saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)
-            if directive.finished:
-                return directive.state
-
-    async def _next_directive(self, address: str, revision: int) -> Directive | None:
-        """Wait for a directive after ``revision``; return None if `stop` is called meanwhile."""
-        request = AwaitDirective(self._spec.name, revision)
-        try:
-            async with asyncio.timeout(None) as self._long_poll:
-                return await self._peer.pool.request(address, request, timeout=self._spec.timeout)
-        except TimeoutError:
-            return None
-        finally:
-            self._long_poll = None
-
-    async def _probe_replicas(self) -> None:
-        """Check that a stalled run's replicas are alive while the coordinator is down.
-
-        Without a coordinator there is no failover, so a run can stall while its scheduler responds.
-
-        Raises:
-            RequestFailed: A peer that holds the run's slices or scheduler state does not respond.
-        """
-        if self._peer.coordinator.state == "connected":
-            return
-        chains = self._peer.view.map.chains_of_run(self._spec.name)
-        for member in dict.fromkeys(member for chain in chains for member in chain.members):
-            try:
-                reply = await self._peer.pool.request(
-                    member.address, Probe(), timeout=PROBE_TIMEOUT
-                )
-            except ParamserverError:
-                reply = None
-            if reply is None or (reply.name, reply.incarnation) != member.id:
-                raise RequestFailed(
-                    f"{member.name} at {member.address} does not respond, and failover is impossible "
-                    "while the coordinator is down"
-                )
-
-    async def _detect_lost_slices(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Await ``work``. If it fails because the leader aborted the run, raise the leader's error.
-
-        The shards only report `UnknownTable` then, whereas the cause is typically `SlicesLost`.
-        """
-        try:
-            await work()
-        except UnknownTable:
-            await self._raise_outcome()
-            raise
-
-    async def _resubmit_if_wiped(self) -> None:
-        """Submit the run again if the coordinator has lost its data, or was restored from a backup.
-
-        A wiped coordinator has lost the cluster map too, and the restored map flags the active runs. If
-        only the run's configuration is gone, someone withdrew the run on purpose, and it is not
-        submitted again. The exception is a run that has never started, because the leader forgets a
-        queued run whose configuration was lost, and withdraws a queued run whose driver was
-        unreachable.
-        """
-        coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
-        placed = view.map.has_run(spec.name, spec.attempt)
-        dropped = not self.started and not placed and view.map.queued(spec.name) is None
-        flagged = placed and view.map.runs[spec.name].config_lost
-        wiped = flagged or (view.lost and not placed and not self.started)
-        if not (wiped or dropped) or coordinator.state != "connected":
-            return
-        try:
-            document, stored = await read_submitted(coordinator.records, spec.name)
-            from_backup = (
-                stored is not None
-                and (stored.attempt, stored.tenure) < (spec.attempt, spec.tenure)
-                and (wiped or stored.driver == spec.driver)
-            )
-            if document is None or from_backup:
-                config = spec.model_dump(mode="json")
-                await coordinator.records.replace_config(spec.name, config, document)
-                log.warning("the coordinator lost run %s: submitted it again", spec.name)
-        except ParamserverError as error:
-            log.info("could not resubmit run %s yet: %s", spec.name, error)
-
-    def _warn_about_workers(self, state: RunDocument) -> None:
-        """Warn, once each, about a new kind of device and about workers without a microbatch."""
-        kinds = {worker["kind"] for worker in state["workers"].values() if worker["kind"]}
-        if self._device_kinds and (new := kinds - self._device_kinds):
-            echo(
-                f"new kind of device: {', '.join(sorted(new))}; the run started on "
-                f"{', '.join(sorted(self._device_kinds))}, so its result will not be bit-identical to "
-                "that of an uninterrupted run"
-            )
-            self._device_kinds = frozenset()
-        workers, microbatches = len(state["workers"]), state["microbatches"]
-        fixed = state["consistency"] == "bsp" and not self._spec.elastic_microbatches
-        if fixed and workers > microbatches and not self._warned_idle:
-            self._warned_idle = True
-            current = f"train.microbatches = {microbatches}"
-            remedy = f"`--set train.microbatches={workers}`"
-            if self._spec.runs_script:
-                current = f"microbatches={microbatches}"
-                remedy = microbatches_setting(self._spec, workers)
-            echo(
-                f"{pluralize(workers, 'worker')} but {current}, so some workers are idle; start a "
-                f"run with {remedy} to use all"
-            )
-
-    async def _raise_outcome(self) -> None:
-        """Raise the error with which the leader aborted this attempt, if it did."""
-        try:
-            outcome = await self._peer.coordinator.records.get_outcome(self._spec.name)
-        except StoreError as error:
-            log.debug("the coordinator is unreachable: %s", error)
-            return
-        if outcome is not None and outcome.get("attempt", self._spec.attempt) == self._spec.attempt:
-            message = outcome.get("error", "the leader aborted the run: its driver seemed dead")
-            raise error_class(ParamserverError.exit_code, str(outcome.get("cause")))(str(message))
-
-    def _record_failure(self, since: float | None, error: ParamserverError) -> float:
-        """Record a failed request, and return the time of the first of the consecutive failures.
-
-        Time spent queued behind another run, or with this process suspended, does not count.
-
-        Raises:
-            TryAgain: Requests have failed for ``recovery_timeout`` seconds.
-        """
-        spec, now = self._spec, self._clock.read(self._loop.time())
-        since = since if since is not None else now
-        if self._behind_others() is not None and not self._is_starved:
-            return now
-        self._unreachable |= self.may_have_trained if self.stopping else self.started
-        elapsed = now - since
-        if self._unreachable and not self._warned_unreachable and elapsed >= WARN_UNREACHABLE_AFTER:
-            self._warned_unreachable = True
-            limit = spec.timeout if self.stopping else spec.recovery_timeout
-            log.warning("run %s is unreachable, retrying for %g s: %s", spec.name, limit, error)
-        self._arm_stop_timeout()
-        if elapsed <= spec.recovery_timeout:
-            return since
-        if self.started or spec.name in self._peer.view.map.runs:
-            raise TryAgain(
-                f"run {spec.name} was unreachable for {elapsed:.0f} s: {error}"
-            ) from error
-        raise TryAgain(
-            f"run {spec.name} did not start within {elapsed:.0f} s (cluster.recovery_timeout): "
-            f"it was waiting for {self.waits_for()}"
-        ) from error
-
-    def _arm_stop_timeout(self) -> None:
-        """Start a deadline of one request timeout if the run is both stopping and unreachable."""
-        limit = self._stop_timeout
-        if self.stopping and self._unreachable and limit is not None and limit.when() is None:
-            limit.reschedule(self._loop.time() + self._spec.timeout)
-
-    def _record_success(self) -> None:
-        self._clock.read(self._loop.time())
-        if self._unreachable and self._stop_timeout is not None:
-            self._stop_timeout.reschedule(None)
-        if self._warned_unreachable:
-            log.warning("run %s is reachable again", self._spec.name)
-        self.started, self._unreachable, self._warned_unreachable = True, False, False
-
-    async def _withdraw(self) -> None:
-        """Remove the run from the cluster, so that the shards free its slices."""
-        if self._unreachable and self._peer.coordinator.state != "connected":
-            return  # the cluster is gone, or its leader will notice that this driver is
-        if not self.plan.tenure:
-            await withdraw(self._peer, self._spec.name, 0, self._spec.attempt)
-
-
-def missing_peers(
-    members: Collection[MemberInfo], run: str, task: str, workers: int, shards: int
-) -> str | None:
-    """Describe the shortfall of `members` against the numbers of workers and shards that a run needs.
-
-    Only the workers that can compute for the run with this name and kind of task count.
-
-    Returns:
-        A text such as "2 workers, has 1", or None if there are enough of both.
-    """
-    has_workers = sum(member.serves(run, task) for member in members)
-    has_shards = sum("shard" in member.roles and not member.leaving for member in members)
-    return describe_shortfall({"worker": (workers, has_workers), "shard": (shards, has_shards)})
+    def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
+        return f"train.microbatches = {current}", f"`--set train.microbatches={wanted}`"

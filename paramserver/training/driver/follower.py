@@ -28,7 +28,7 @@ from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, Vers
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.rollback import apply_rollback
-from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.table_saver import TableSaver
 from paramserver.training.feed import NewFile
 from paramserver.training.task import Task
 
@@ -70,7 +70,7 @@ class Follower:
         spec: TableRunSpec,
         peer: PeerContext,
         output: Path,
-        saver: RunSaver,
+        saver: TableSaver,
         fetch_payloads: Callable[[int], Awaitable[list[bytes]]],
     ) -> None:
         if plan.feed is None or plan.log is None:

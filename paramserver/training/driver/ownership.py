@@ -27,7 +27,7 @@ from pathlib import Path
 from paramserver.base import MAX_RETRY_DELAY
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.cluster import Coordinator, Document, Records
-from paramserver.config import RunSpec, parse_run_spec
+from paramserver.config import RunSpec, TableRunSpec, parse_run_spec
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
 from paramserver.scheduler.messages import AwaitDirective
 from paramserver.training.context import PeerContext
@@ -85,7 +85,7 @@ async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | No
 
 
 async def can_adopt(
-    peer: PeerContext, spec: RunSpec, previous: RunSpec, best_file: Path, needs_best: bool
+    peer: PeerContext, spec: TableRunSpec, previous: TableRunSpec, best_file: Path, needs_best: bool
 ) -> bool:
     """Return True if a new driver can continue the attempt that is still in the cluster.
 

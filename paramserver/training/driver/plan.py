@@ -6,10 +6,11 @@ import re
 import secrets
 import shlex
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from paramserver.base import Floats
 from paramserver.checkpoint import (
@@ -20,10 +21,10 @@ from paramserver.checkpoint import (
     has_checkpoints,
     run_location,
 )
-from paramserver.config import RunSpec, TableSpec
+from paramserver.config import ScriptRunSpec, TableRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.feed import Feed
-from paramserver.training.task import Task
+from paramserver.training.task import BaseTask, ReplicaTask, S_co, Task
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import OptimizerState
@@ -35,7 +36,7 @@ MUTABLE_ON_RESUME = (
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
     *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco", "uses_diloco"),
 )
-"""Fields of `RunSpec` that a resumed run takes from its task instead of from its checkpoint."""
+"""Fields of a specification that a resumed run takes from its task instead of from its checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +84,10 @@ class Resume:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan(Generic[T]):
+class BasePlan(ABC, Generic[S_co]):
     """A task, and how to start and checkpoint the run that trains it.
+
+    Every plan is a `Plan` or a `ScriptPlan`.
 
     Attributes:
         task: What to train.
@@ -92,53 +95,41 @@ class Plan(Generic[T]):
         checkpoint_interval: Seconds between periodic checkpoints.
         keep_checkpoints: Number of checkpoints to retain.
         resume: The checkpoint to resume from, if any.
-        weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
-        rows: If ``weights`` is given, the initial rows of each sparse table. Rows whose dimension
-            differs from the table's are ignored.
-        state: If ``weights`` is given, the state that the run takes over from an earlier run.
         cluster_options: Command-line options that a resume command needs to reach the cluster.
         log: Where the checkpoints go. By default, the driver puts them in the run's directory.
         url: Where the run's directory is uploaded to, if anywhere.
         upload: If ``url`` is set, a blocking function that uploads the files that a checkpoint needs.
-        script: The path and arguments of the run's script, as its user gave them; empty for a recipe.
         pause_timeout: See `RunSpec.pause_timeout`.
         tenure: See `RunSpec.tenure`. If it is above 0, the driver continues the attempt that is still
             in the cluster, if it can. The driver's caller must then `withdraw` the run once the model
             is stored.
-        restores_best: True if the run's result depends on the file of its best model.
-        model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
-        export_state: For a script, a blocking function that reads a state file and writes a model file.
-        keep_versions: Number of newest versions to retain.
-        keep_days: Number of earlier days whose last version is retained.
-        feed: The files that a follow run learns after its first fit.
     """
 
-    task: T
+    task: BaseTask[S_co]
     run: str
     checkpoint_interval: float
     keep_checkpoints: int
     resume: Resume | None = None
-    weights: Floats | None = None
-    rows: Mapping[str, MappedRows] = field(default_factory=dict)
-    state: OptimizerState | None = None
     cluster_options: tuple[str, ...] = ()
     log: RunLog | None = None
     url: str | None = None
     upload: Callable[[], None] | None = None
-    script: tuple[str, ...] = ()
     pause_timeout: float | None = None
     tenure: int = 0
-    restores_best: bool = False
-    model_info: Callable[[], bytes] | None = None
-    export_state: Callable[[Path, Path], None] | None = None
-    keep_versions: int = 30
-    keep_days: int = 7
-    feed: Feed | None = None
 
     @property
     def retention(self) -> Retention:
-        """The checkpoints and versions to retain."""
-        return Retention(self.keep_checkpoints, self.keep_versions, self.keep_days)
+        """The checkpoints to retain."""
+        return Retention(self.keep_checkpoints)
+
+    @property
+    @abstractmethod
+    def renews_restarts(self) -> bool:
+        """True if only the restarts since the newest checkpoint count against the run's limit."""
+
+    def restarted(self, resume: Resume | None) -> Self:
+        """Return the plan of the run's next attempt, which starts over without ``resume``."""
+        return replace(self, resume=resume)
 
     def spec(
         self,
@@ -148,7 +139,7 @@ class Plan(Generic[T]):
         min_shards: int,
         max_workers: int | None = None,
         microbatches: int | None = None,
-    ) -> RunSpec:
+    ) -> S_co:
         """Return the specification to submit to the cluster.
 
         A resumed run keeps its checkpoint's seed, data, table layout and microbatches.
@@ -161,28 +152,31 @@ class Plan(Generic[T]):
             microbatches: Microbatches per step of an earlier attempt, if there was one.
         """
         if self.resume is not None:
-            microbatches = self.resume.checkpoint.spec.table.microbatches
+            microbatches = self.resume.checkpoint.spec.microbatches
         peers = {"workers": workers, "min_workers": min_workers, "min_shards": min_shards}
-        spec = self.task.spec(self.run, workers, microbatches)
+        spec = self._new_spec(workers, microbatches)
         driving = {"pause_timeout": self.pause_timeout, "tenure": self.tenure}
         spec = spec.model_copy(update={**peers, **driving, "max_workers": max_workers})
-        if self.weights is not None:
-            table = spec.table if self.state is None else self.state.continued(spec.table)
-            spec = spec.model_copy(update={"resumed": True, "warm_start": True, "table": table})
         if self.resume is None:
             return spec
-        old = self.resume.checkpoint.spec
-        batch_size = self.resume.batch_size or int(self.resume.checkpoint.run["batch_size"])
+        old = self._saved_spec(self.resume)
         return old.model_copy(
             update={
                 **{key: value for key, value in spec if key in MUTABLE_ON_RESUME},
                 "table": _with_optimizers(self.resume.checkpoint, spec.table),
-                **({} if old.runs_script else {"batch_size": batch_size}),
                 "attempt": old.attempt + 1,
                 "resumed": True,
                 "driver": None,
             }
         )
+
+    def _new_spec(self, workers: int, microbatches: int | None) -> S_co:
+        """Return the specification that the run would have without a checkpoint."""
+        return self.task.spec(self.run, workers, microbatches)
+
+    @abstractmethod
+    def _saved_spec(self, resume: Resume) -> S_co:
+        """Return a checkpoint's specification, or raise `BadCheckpoint` if it has the wrong kind."""
 
     def latest_resume(self) -> Resume | None:
         """Return the checkpoint for a restart of the run, or None if it has none. Blocks.
@@ -215,22 +209,106 @@ class Plan(Generic[T]):
             location += ["--output", str(self.url)] if self.url not in (None, str(source)) else []
         elif not has_written and not has_checkpoints(output):
             return None
-        verb = "run" if self.script else "train"
-        command = ["paramserver", verb, *location, *self.cluster_options]
+        command = [*location, *self.cluster_options]
         given = {option.partition("=")[0] for option in options}
         for override in overrides:
             command += ["--set", override] if override.partition("=")[0] not in given else []
-        return shlex.join([*command, *options, *self.script])
+        return shlex.join(self._command([*command, *options]))
+
+    @abstractmethod
+    def _command(self, options: list[str]) -> list[str]:
+        """Return the command line that starts this kind of run with ``options``."""
 
 
-def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
+@dataclass(frozen=True, slots=True)
+class Plan(BasePlan[TableRunSpec], Generic[T]):
+    """The plan of a run whose weights are in a table. It also has the attributes of `BasePlan`.
+
+    Attributes:
+        weights: Initial weights of a new run, shape [table size]; None lets a worker create them.
+        rows: If ``weights`` is given, the initial rows of each sparse table. Rows whose dimension
+            differs from the table's are ignored.
+        state: If ``weights`` is given, the state that the run takes over from an earlier run.
+        restores_best: True if the run's result depends on the file of its best model.
+        model_info: Returns the content of each checkpoint's `MODEL_INFO_FILE`, if the task needs one.
+        keep_versions: Number of newest versions to retain.
+        keep_days: Number of earlier days whose last version is retained.
+        feed: The files that a follow run learns after its first fit.
+    """
+
+    task: T
+    weights: Floats | None = None
+    rows: Mapping[str, MappedRows] = field(default_factory=dict)
+    state: OptimizerState | None = None
+    restores_best: bool = False
+    model_info: Callable[[], bytes] | None = None
+    keep_versions: int = 30
+    keep_days: int = 7
+    feed: Feed | None = None
+
+    @property
+    def retention(self) -> Retention:
+        """The checkpoints and versions to retain."""
+        return Retention(self.keep_checkpoints, self.keep_versions, self.keep_days)
+
+    @property
+    def renews_restarts(self) -> bool:
+        """True for a follow run, because it never ends; see `BasePlan.renews_restarts`."""
+        return self.feed is not None
+
+    def restarted(self, resume: Resume | None) -> Self:
+        """Return the plan of the next attempt, in which a checkpoint replaces the initial weights."""
+        return replace(self, resume=resume, weights=None if resume else self.weights)
+
+    def _new_spec(self, workers: int, microbatches: int | None) -> TableRunSpec:
+        spec = self.task.spec(self.run, workers, microbatches)
+        if self.weights is None:
+            return spec
+        table = spec.table if self.state is None else self.state.continued(spec.table)
+        return spec.model_copy(update={"resumed": True, "warm_start": True, "table": table})
+
+    def _saved_spec(self, resume: Resume) -> TableRunSpec:
+        spec = resume.checkpoint.spec_as(TableRunSpec)
+        batch_size = resume.batch_size or int(resume.checkpoint.run["batch_size"])
+        return spec.model_copy(update={"batch_size": batch_size})
+
+    def _command(self, options: list[str]) -> list[str]:
+        return ["paramserver", "train", *options]
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptPlan(BasePlan[ScriptRunSpec]):
+    """The plan of a script's run. It also has the attributes of `BasePlan`.
+
+    Attributes:
+        script: The path and arguments of the script, as its user gave them.
+    """
+
+    task: ReplicaTask
+    script: tuple[str, ...] = ()
+
+    @property
+    def renews_restarts(self) -> bool:
+        """True, because a script restarts whenever its only worker dies."""
+        return True
+
+    def _saved_spec(self, resume: Resume) -> ScriptRunSpec:
+        return resume.checkpoint.spec_as(ScriptRunSpec)
+
+    def _command(self, options: list[str]) -> list[str]:
+        return ["paramserver", "run", *options, *self.script]
+
+
+def _with_optimizers(checkpoint: Checkpoint, new: TableSpec | None) -> TableSpec | None:
     """Return a checkpoint's table with the hyperparameters of the resumed run.
 
     Raises:
         BadCheckpoint: The saved rows do not fit the new table.
     """
 
-    def layout(table: TableSpec) -> object:
+    def layout(table: TableSpec | None) -> object:
+        if table is None:
+            return []
         return [
             (name, rows.dim, rows.optimizer.name, rows.admit_after > 1, rows.expire_after is None)
             for name, rows in table.sparse_tables
@@ -242,6 +320,8 @@ def _with_optimizers(checkpoint: Checkpoint, new: TableSpec) -> TableSpec:
             f"checkpoint {checkpoint.directory}: its sparse tables have other names, dimensions or "
             "optimizers, or differ in admission or expiry: resume with the same, or start a new run"
         )
+    if old is None or new is None:
+        return None
     rows = {
         name: one.model_copy(update=old.rows[name].model_dump(include={"seed", "initial_step"}))
         for name, one in new.rows.items()

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import TypeVar
 
 from paramserver.base import echo
 from paramserver.errors import BadCheckpoint, SlicesLost
-from paramserver.training.driver.driver import Driver
+from paramserver.training.driver.base import BaseDriver
 from paramserver.training.driver.follower import Rewound
 from paramserver.training.result import Result
 
+D = TypeVar("D", bound=BaseDriver)
+
 
 async def drive(
-    driver: Driver, result: Result, on_driver: Callable[[Driver], None], *, restarts: int
+    driver: D, result: Result, on_driver: Callable[[D], None], *, restarts: int
 ) -> Result:
     """Drive a run to its end, starting a new attempt whenever slices are lost.
 
@@ -34,7 +37,7 @@ async def drive(
         SlicesLost: Slices were lost with no restarts left, or while the run was stopping. The
             message includes the command that resumes the run.
         BadCheckpoint: No intact checkpoint is left to resume from.
-        ParamserverError: See `Driver.run`.
+        ParamserverError: See `BaseDriver.run`.
     """
     loop = asyncio.get_running_loop()
     limit = restarts
@@ -50,8 +53,7 @@ async def drive(
             )
             continue
         except SlicesLost as error:
-            renews = driver.plan.script or driver.plan.feed is not None
-            if restarts and renews and log and log.newest != newest:
+            if restarts and driver.plan.renews_restarts and log and log.newest != newest:
                 limit = result.restarts + 1 + restarts
             if driver.stopping or result.restarts >= limit:
                 raise SlicesLost(f"{error}; {_advice(driver)}") from error
@@ -73,7 +75,7 @@ async def drive(
         driver = driver.next_attempt(resume)
 
 
-def _advice(driver: Driver) -> str:
+def _advice(driver: BaseDriver) -> str:
     command = driver.plan.resume_command(driver.output)
     if command is None:
         return "the run has no checkpoint: start it again"

@@ -10,11 +10,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, ModelExport, RunLog, Version
+from paramserver.checkpoint import MODEL_FILE, STATE_FILE, Checkpoint, ModelExport, RunLog
 from paramserver.config import Phase
 from paramserver.errors import NotReady, ParamserverError, StorageFailed
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import AwaitDirective, RequestCheckpoint
+from paramserver.training.driver.plan import ScriptPlan
 from paramserver.training.driver.saver import RunSaver
 from paramserver.training.result import Result
 
@@ -37,6 +38,7 @@ class ScriptSaver(RunSaver):
         ending: The run's final status, once the script's last state is committed.
     """
 
+    _plan: ScriptPlan
     ending: RunDocument | None = None
     _state: tuple[Path, int] | None = None  # the newest file, and its step
     _committed: Checkpoint | None = None  # the checkpoint of that state
@@ -68,7 +70,7 @@ class ScriptSaver(RunSaver):
         return await self._retry(fetch, timeout)
 
     async def commit(self, file: Path, step: int, ending: RunDocument | None) -> None:
-        """Commit a state as the next checkpoint; see `Driver.commit_state`."""
+        """Commit a state as the next checkpoint; see `ScriptDriver.commit_state`."""
         self._state, self._committed = (file, step), None
         await self._save_and_report(self._number)
         self.ending = ending if self._committed is not None else None
@@ -77,9 +79,7 @@ class ScriptSaver(RunSaver):
         """Commit the newest state, unless that has been done; see `RunSaver.checkpoint`."""
         return await super().checkpoint() if self._state is not None else (None, None)
 
-    async def _save(
-        self, run_log: RunLog, *, final: bool, version: Version | None = None
-    ) -> Checkpoint:
+    async def _save(self, run_log: RunLog, *, final: bool) -> Checkpoint:
         assert self._state is not None
         file, step = self._state
         # The script offers this state only once, so even a failure to pin its rows earns another try.
@@ -115,8 +115,6 @@ class ScriptSaver(RunSaver):
 
     def _write_script_model(self, checkpoint: Checkpoint | None, rows: ModelExport) -> None:
         """Write the model of ``checkpoint``, or else of the newest state, with the same step's rows."""
-        if (export := self._plan.export_state) is None:
-            return
         try:
             with tempfile.TemporaryDirectory(prefix=".checkpoint-", dir=self._output) as folder:
                 file = Path(folder, STATE_FILE)
@@ -124,6 +122,6 @@ class ScriptSaver(RunSaver):
                     checkpoint.fetch(STATE_FILE, file)
                 elif self._state is not None:
                     file = self._state[0]
-                rows.save(self._output / MODEL_FILE, partial(export, file))
+                rows.save(self._output / MODEL_FILE, partial(self._plan.task.export_model, file))
         except (OSError, NotReady) as error:
             raise StorageFailed(f"cannot write the model in {self._output}: {error}") from error

@@ -36,9 +36,9 @@ from paramserver.errors import RunEnded, TryAgain, Unreachable, UserError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.messages import Place
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.driver.driver import Driver
-from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.plan import ScriptPlan
 from paramserver.training.driver.restarts import drive
+from paramserver.training.driver.script_driver import ScriptDriver
 from paramserver.training.replica.interface import SavedState, StepSummary, Total
 from paramserver.training.replica.layout import layout_of
 from paramserver.training.replica.replica import ScriptReplica
@@ -50,7 +50,7 @@ from tests.harness.simulation.loop import InvariantViolation, Process, Simulated
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.script_scenario import EXAMPLES, STEPS_PER_EPOCH, ScriptScenario
 from tests.harness.simulation.trace import Trace
-from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
+from tests.harness.simulation.training import MAX_RESTARTS
 
 RUN_TIMEOUT = 200.0
 
@@ -95,8 +95,17 @@ def expected_weights(seed: int, steps: int) -> int:
     return weights
 
 
-def _export(state: Path, model: Path) -> None:
-    shutil.copyfile(state, model)
+class CopyingTask:
+    """The `ReplicaTask` of a scenario, whose model file is a copy of its state."""
+
+    def __init__(self, spec: ScriptRunSpec) -> None:
+        self._spec = spec
+
+    def spec(self, name: str, workers: int, microbatches: int | None) -> ScriptRunSpec:
+        return self._spec
+
+    def export_model(self, state: Path, path: Path) -> None:
+        shutil.copyfile(state, path)
 
 
 class Store:
@@ -105,7 +114,7 @@ class Store:
     def __init__(self, run: ScriptRun, spec: ScriptRunSpec) -> None:
         self._run, self._attempt, self._process = run, spec.attempt, run.loop.running()
 
-    async def _reach_driver(self) -> Driver:
+    async def _reach_driver(self) -> ScriptDriver:
         run = self._run
         await asyncio.sleep(run.loop.random.uniform(0.0, 0.1))
         if (self._process.name, "host") in run.cluster.fabric.silent:
@@ -158,7 +167,7 @@ class ScriptRun:
     ) -> None:
         self.scenario, self.cluster, self.events = scenario, cluster, events
         self.loop, self._directory = cluster.fabric.loop, directory
-        self.driver: Driver | None = None
+        self.driver: ScriptDriver | None = None
         self.state: RunDocument | None = None
         self.published: dict[tuple[int, int], Path] = {}
         self.commits: list[asyncio.Task[None]] = []
@@ -186,7 +195,7 @@ class ScriptRun:
             self._stops_after = None
             self.driver.stop("simulation")
 
-    def _begin_attempt(self, driver: Driver) -> None:
+    def _begin_attempt(self, driver: ScriptDriver) -> None:
         scenario = self.scenario
         # Like a launcher, do not wait for a worker that is not being replaced.
         if self.driver is not None and scenario.replaced_after > scenario.spec.recovery_timeout:
@@ -197,20 +206,19 @@ class ScriptRun:
         """Drive the run to its end, and resume it whenever it is stopped; return the final state."""
         given, output = self.scenario.spec, self._directory
         while True:
-            plan = Plan(
-                ArithmeticTask(given, output),
+            plan = ScriptPlan(
+                CopyingTask(given),
                 given.name,
                 0.3,
                 keep_checkpoints=2,
                 log=RunLog(open_log(output)),
-                export_state=_export,
             )
             plan = replace(plan, resume=plan.latest_resume())
             spec = plan.spec(workers=1, min_workers=given.min_workers, min_shards=given.min_shards)
             if self.driver is not None:  # the workers must not mistake it for an earlier attempt
                 spec = spec.model_copy(update={"attempt": self.driver.spec.attempt + 1})
             result = Result(spec.name, "simulation")
-            driver = Driver(plan, spec, peer, output, self._receive)
+            driver = ScriptDriver(plan, spec, peer, output, self._receive)
             try:
                 await drive(driver, result, self._begin_attempt, restarts=MAX_RESTARTS)
             except TryAgain:

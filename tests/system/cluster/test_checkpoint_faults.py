@@ -18,7 +18,7 @@ from paramserver.checkpoint.runs import checkpointer
 from paramserver.checkpoint.slices.files import FolderFiles
 from paramserver.errors import BadCheckpoint, StorageFailed
 from paramserver.scheduler import Run
-from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.table_saver import TableSaver
 from tests.harness.cluster import recipe_of, train
 
 
@@ -26,10 +26,10 @@ async def checkpoint_once(output: Path) -> tuple[Path | None, str | None]:
     """Train briefly, and return the outcome of a periodic checkpoint in place of the last one."""
     outcomes = []
 
-    async def checkpoint(saver: RunSaver, *_: object) -> None:
+    async def checkpoint(saver: TableSaver, *_: object) -> None:
         outcomes.append(await saver.checkpoint())
 
-    with mock.patch.object(RunSaver, "save_final", checkpoint):
+    with mock.patch.object(TableSaver, "save_final", checkpoint):
         await train(recipe_of(train__epochs=1, checkpoint__keep=5), output, both=1)
     return outcomes[0]
 
@@ -91,12 +91,12 @@ async def test_checkpoint_of_the_same_step_is_repeated_only_for_a_new_setting(
     def with_rate(run: Run, now: float) -> dict[str, Any]:
         return progress(run, now) | {"learning_rate": 0.5}
 
-    async def checkpoint(saver: RunSaver, *_: object) -> None:
+    async def checkpoint(saver: TableSaver, *_: object) -> None:
         for state in (progress, progress, with_rate):
             with mock.patch.object(Run, "progress", state):
                 folders.append((await saver.checkpoint())[0])
 
-    with mock.patch.object(RunSaver, "save_final", checkpoint):
+    with mock.patch.object(TableSaver, "save_final", checkpoint):
         await train(recipe_of(train__epochs=1), tmp_path, both=1)
     assert folders[0] == folders[1] != folders[2]
     assert load_latest(tmp_path).run["learning_rate"] == 0.5

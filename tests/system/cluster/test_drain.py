@@ -18,7 +18,7 @@ from paramserver.peer import drain
 from paramserver.peer.drain import Drain
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.messages import Heartbeat, Report, WatchRun
-from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.table_saver import TableSaver
 from paramserver.training.result import Result
 from tests.harness.cluster import SECRET, Cluster, cluster, plan_of, recipe_of, until
 from tests.harness.coordination_clusters import put_config
@@ -67,14 +67,14 @@ async def test_last_shard_waits_for_the_final_checkpoint_without_a_coordinator(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saving, may_save, steps = asyncio.Event(), asyncio.Event(), asyncio.Event()
-    save_final = RunSaver.save_final
+    save_final = TableSaver.save_final
 
-    async def delayed_save(self: RunSaver, *how: Any) -> None:
+    async def delayed_save(self: TableSaver, *how: Any) -> None:
         saving.set()
         await may_save.wait()
         await save_final(self, *how)
 
-    monkeypatch.setattr(RunSaver, "save_final", delayed_save)
+    monkeypatch.setattr(TableSaver, "save_final", delayed_save)
     monkeypatch.setattr(drain, "LEAVE_TIMEOUT", 0.9)
     plan = plan_of(recipe_of(train__epochs=100_000, cluster__timeout=1.0))
     spec = plan.spec(workers=1, min_workers=1, min_shards=1)

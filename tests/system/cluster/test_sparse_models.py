@@ -12,7 +12,7 @@ from nodes.builtin.driver.best_weights import restore_best_weights
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import MODEL_FILE
 from paramserver.training.driver.plan import new_run_name
-from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.table_saver import TableSaver
 from paramserver.training.result import Result
 from tests.harness.cluster import cluster, recipe_of
 from tests.harness.sparse_models import NOISE, deepfm, planted_dataset
@@ -103,11 +103,11 @@ async def test_rows_that_have_diverged_are_not_checkpointed(
     """The only dense weight is a bias, which Adam keeps small."""
     outcomes = []
 
-    async def checkpoint(saver: RunSaver, *_: object) -> None:
+    async def checkpoint(saver: TableSaver, *_: object) -> None:
         outcomes.append(await saver.checkpoint())
 
-    monkeypatch.setattr(RunSaver, "save_final", checkpoint)
-    monkeypatch.setattr(RunSaver, "save_fallback", checkpoint)
+    monkeypatch.setattr(TableSaver, "save_final", checkpoint)
+    monkeypatch.setattr(TableSaver, "save_fallback", checkpoint)
     monkeypatch.setattr("tests.harness.cluster.final_weights", lambda _: None)
     layers = [{"type": "sparse_linear", "optimizer": {"name": "sgd", "learning_rate": rate}}]
     settings = {"epochs": 1, "batch_size": 512, "optimizer": "adam", "learning_rate": 0.001}

@@ -24,7 +24,7 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.table_saver import TableSaver
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric, SimulatedNetwork
@@ -255,7 +255,7 @@ def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
         assert ages(lab) == {(10, False)}
         await asyncio.sleep(20.0)
         assert ages(lab) == {(10, True)}
-        monkeypatch.setattr(RunSaver, "_save", fail)
+        monkeypatch.setattr(TableSaver, "_save", fail)
         await asyncio.sleep(10.0)
         assert await lab.all_report(("checkpoint_failed", [])) == [
             "run r: its last checkpoint failed: the disk is full"

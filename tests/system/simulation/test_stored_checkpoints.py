@@ -17,7 +17,7 @@ from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.messages import RelayFile
 from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
 from paramserver.errors import BadCheckpoint
-from paramserver.training.driver.saver import RunSaver
+from paramserver.training.driver.table_saver import TableSaver
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.durability import MemoryDirectory, virtual_wall_clock
@@ -214,7 +214,7 @@ def test_the_fallback_model_has_the_weights_that_were_checked(
         await world.wait_for_checkpoints(2)
         expected, driver, host = checked[-1], world.run._driver, world.cluster.host
         assert driver is not None
-        saver = RunSaver(driver.plan, world.run.spec, await host.running(), tmp_path, None)
+        saver = TableSaver(driver.plan, world.run.spec, await host.running(), tmp_path, None)
         saving = saver.save_fallback(Result("run", "simulation"))
         kept = await world.loop.create_task(saving, context=host.process.context.copy())
         assert kept == "the model of the last checkpoint"

@@ -23,7 +23,15 @@ from paramserver.config import MAX_EPOCHS
 from paramserver.errors import BadCheckpoint, UserError
 from paramserver.monitor import History, RunPage
 from paramserver.peer import Peer
-from paramserver.training import EVENTS_FILE, RESULT_FILE, EventStream, Plan, Result, RunDirectory
+from paramserver.training import (
+    EVENTS_FILE,
+    RESULT_FILE,
+    Driver,
+    EventStream,
+    Plan,
+    Result,
+    RunDirectory,
+)
 
 Connect = Callable[[Plan[RecipeTask], RunPage], AbstractAsyncContextManager[Peer]]
 """Provides the driver's running peer for the duration of the run."""
@@ -115,4 +123,4 @@ class SuccessorSession(TrainingSession):
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
         async with self._connect_peer(plan, page) as peer:
-            await self._drive(plan, plan.task.recipe, peer, stream)
+            await self._drive(Driver, plan, plan.task.recipe, peer, stream)

@@ -85,7 +85,7 @@ async def test_stop_during_checkpoint_read_prevents_restart(
 async def test_script_counts_only_the_attempts_since_its_last_progress(
     tmp_path: Path, saves_every: int, survives: bool
 ) -> None:
-    plan, result = mock.Mock(script=("train.py",)), Result("r", "iris")
+    plan, result = mock.Mock(renews_restarts=True), Result("r", "iris")
     plan.latest_resume.return_value = None
     fail = FailingDriver.run
 
