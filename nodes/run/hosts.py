@@ -69,6 +69,7 @@ def place_peers(
 
     Unless the user has set a number, each host gets as many workers as fit on its GPUs, but at least
     one for each time that it is listed, and the run starts with those on the hosts that are ready.
+    Each host with a worker of a script also gets a shard, even if the host comes up late.
     """
     cluster = settings.cluster
     driver = _driver_address(settings, hosts)
@@ -77,25 +78,29 @@ def place_peers(
     least = len(places)
     if slot is None:  # a trial is too short to wait for a host
         places += _places(settings, [host for host in hosts if not host.is_ready])
-    is_counted = cluster.has_counts or slot is not None
-    if is_counted:
+    if cluster.has_counts or slot is not None:
         least = cluster.worker_count
         most = cluster.max_workers or least
     else:
         most = min(cluster.max_workers or len(places), len(places))
         least = min(least, most)
 
+    taken = list(islice(cycle(places), ((slot or 0) + 1) * most))
     shard_hosts = [LOCALHOST] if driver is None else [host.name for host in ready]
+    shards = cluster.shards or min(len(shard_hosts), least)
+    late_shards = 0
+    if script and driver is not None and "shards" not in cluster.model_fields_set:
+        shard_hosts = list(dict.fromkeys(host.name for host in taken))
+        shards = len(shard_hosts)
+        late_shards = shards - len({host.name for host in taken[:least]})
     counts: dict[str, int | None] = {"peers": least, "max_workers": most}
     if driver is None or script or cluster.dedicated:
-        shards = cluster.shards or min(len(shard_hosts), least)
         counts |= {"peers": None, "workers": least, "shards": shards}
     peers = plan(settings.model_copy(update={"cluster": cluster.model_copy(update=counts)}))
 
     commands = dict(peers.job.commands)
     workers = [name for name in commands if name in peers.workers]
     placement = dict(zip((name for name in commands if name not in workers), cycle(shard_hosts)))
-    taken = list(islice(cycle(places), ((slot or 0) + 1) * most))
     sharing = Counter(host.name for host in taken)
     for index, name in enumerate(workers, len(taken) - most):
         host = taken[index]
@@ -107,8 +112,9 @@ def place_peers(
         commands[name] = _with_gpu(command, host, taken[:index].count(host), script=script)
     down = frozenset(host.name for host in hosts if not host.is_ready)
     host_plan = HostPlan(placement, down, driver, packages, cluster.recovery_timeout)
-    job = replace(peers.job, commands=commands, hosts=host_plan)
-    return replace(peers, job=job, restarts_with_any=not is_counted)
+    min_peers = peers.job.min_peers - late_shards
+    job = replace(peers.job, commands=commands, min_peers=min_peers, hosts=host_plan)
+    return replace(peers, job=job, late_shards=late_shards)
 
 
 def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str | None:

@@ -12,6 +12,7 @@ from nodes.run.options import join_options
 from nodes.run.peers import peer_config
 from nodes.run.settings import RunSettings
 from paramserver.base import echo, new_identity, pluralize
+from paramserver.cli import reachable_from_cluster
 from paramserver.config import RECIPE_TASK, ClusterConfig, RunSpec, read_secret
 from paramserver.errors import NotReady
 from paramserver.monitor import RunPage
@@ -25,12 +26,17 @@ NOTICE_INTERVAL = 10.0
 
 @contextlib.asynccontextmanager
 async def existing_cluster(
-    settings: RunSettings, join: str | None, page: RunPage
+    settings: RunSettings, join: str | None, page: RunPage, *, reachable: bool = False
 ) -> AsyncIterator[Peer]:
-    """Join the cluster at ``join``, or else that of the configured ZooKeeper, as a driver."""
+    """Join the cluster at ``join``, or else that of the configured ZooKeeper, as a driver.
+
+    A driver that hosts its run's scheduler must be ``reachable``, for operators on other machines.
+    """
     config = peer_config(settings)
-    me, secret = new_identity(None, "driver"), read_secret(config, join)
-    peer = Peer(config, me, secret, join=join, candidate=False)
+    secret = read_secret(config, join)
+    if reachable:
+        config = reachable_from_cluster(config, secret, join)
+    peer = Peer(config, new_identity(None, "driver"), secret, join=join, candidate=False)
     async with peer.running(), page.attach(peer):
         yield peer
 

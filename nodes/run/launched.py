@@ -114,6 +114,8 @@ class LaunchedPeers:
         self.supervisor = Supervisor(
             launch.launcher, job, workers, bootstrap, recovery_timeout=timeout, review=review
         )
+        self.supervisor.needed = (launch.peers.min_workers, launch.peers.min_shards)
+        self._is_remote = bootstrap.remote
 
     @contextlib.asynccontextmanager
     async def running(self, result: Result) -> AsyncIterator[None]:
@@ -140,15 +142,18 @@ class LaunchedPeers:
     def begin_attempt(self, driver: BaseDriver) -> None:
         """Set how many workers and shards the driver waits for before it starts or restarts training.
 
-        Peers that are leaving, or that could not be restarted, are not waited for.
+        Peers that are leaving, or that could not be restarted, are not waited for. A restart waits
+        for no remote peer either, because its host may be gone for good. Such a peer joins later.
         """
         members, peers = self._peer.coordinator.members.current, self._peers
         gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
         workers = min(max(len(peers.workers - gone), 1), self._min_workers)
         shards = min(max(len(peers.shards - gone), 1), self._min_shards)
-        if peers.restarts_with_any and self.supervisor.run_started:
+        is_restart = self.supervisor.run_started
+        if is_restart and self._is_remote:
             workers = shards = 1
-        driver.require_peers(workers=max(workers, self._awaited), shards=shards)
+        awaited = workers if is_restart else max(workers, self._awaited)
+        driver.require_peers(workers=awaited, shards=shards)
         self.supervisor.needed = workers, shards
 
     def observe(self, state: RunDocument) -> None:

@@ -90,23 +90,27 @@ def _check_local_resources(launch: LaunchConfig, count: int) -> None:
 class Peers:
     """The peers that a run starts: the job that launches them, and which of them are workers.
 
-    ``restarts_with_any`` is True if their number only reflects the hosts that were up at the start. A
-    restart from a checkpoint then does not wait for a host that has gone down since.
+    ``late_shards`` is the number of dedicated shards for which the run's start does not wait.
     """
 
     job: LaunchJob
     workers: frozenset[str]
-    restarts_with_any: bool = False
+    late_shards: int = 0
+
+    @property
+    def _first_shards(self) -> int:
+        """The number of dedicated shards with which the run starts."""
+        return len(self.job.commands.keys() - self.workers) - self.late_shards
 
     @property
     def min_workers(self) -> int:
         """The number of workers with which the run starts."""
-        return self.job.min_peers - len(self.job.commands.keys() - self.workers)
+        return self.job.min_peers - self._first_shards
 
     @property
     def min_shards(self) -> int:
         """The number of shards with which the run starts. Without dedicated ones, workers count."""
-        return len(self.job.commands.keys() - self.workers) or self.min_workers
+        return self._first_shards or self.min_workers
 
     @property
     def shards(self) -> frozenset[str]:

@@ -107,9 +107,6 @@ class Session(ABC, Generic[P]):
         location: Where the run is kept: its URL if it has one, and otherwise `directory`.
     """
 
-    MAX_RESTARTS, MAX_RESTARTS_IN_CLUSTER = 3, 0
-    """The defaults of ``train.max_restarts`` for a run that starts its own shards, and for others."""
-
     def __init__(
         self,
         result: Result,
@@ -132,7 +129,6 @@ class Session(ABC, Generic[P]):
         self._exit_stack = contextlib.ExitStack()
         self._plan: P | None = None
         self._launched: Launch | None = None
-        self._own_cluster = False
         self._driver: BaseDriver | None = None
         self._page: RunPage | None = None
         self._progress = ProgressDisplay()
@@ -201,7 +197,6 @@ class Session(ABC, Generic[P]):
         if settings.launch.ssh.hosts and settings.launch.on != "ssh":
             raise UserError("--hosts (launch.ssh.hosts) needs --on ssh")
         if self._join is None and settings.cluster.zookeeper.address is None:
-            self._own_cluster = True
             return False
         if settings.launch.on != "local":
             raise UserError(
@@ -351,6 +346,8 @@ class Session(ABC, Generic[P]):
             if peers is not None:
                 peers.begin_attempt(driver)
                 page.waits_for = lambda: peers.supervisor.waits_for or driver.waits_for()
+            elif self.result.restarts:  # cluster.min_workers applies only to the run's start
+                driver.require_peers(workers=1, shards=1)
 
         if peers is None:
             spec = await spec_for_cluster(peer, settings.cluster, plan, page)
@@ -360,9 +357,7 @@ class Session(ABC, Generic[P]):
         else:
             spec, check = peers.spec(plan), peers.supervisor.check
             driver = driver_class(plan, spec, peer, self.directory, on_state, check)
-        if (restarts := settings.train.max_restarts) is None:
-            restarts = self.MAX_RESTARTS if self._own_cluster else self.MAX_RESTARTS_IN_CLUSTER
-        await drive(driver, self.result, on_attempt, restarts=restarts)
+        await drive(driver, self.result, on_attempt, restarts=settings.train.max_restarts)
 
 
 def _require_own_result(path: Path) -> None:

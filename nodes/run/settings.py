@@ -152,7 +152,7 @@ class RunTrainConfig(Section):
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     compression: CodecName | None = None
     top_k_density: Annotated[float, Field(ge=1e-4, le=0.5)] = DEFAULT_DENSITY
-    max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    max_restarts: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 3
 
     def build_compression(self) -> Compression | None:
         """Return the specification of the compression, if any."""

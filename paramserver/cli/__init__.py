@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         panel_option,
         without_zookeeper,
     )
-    from paramserver.cli.run_peer import behind_tunnel, listening_toward, run_in_foreground
+    from paramserver.cli.run_peer import behind_tunnel, reachable_from_cluster, run_in_foreground
     from paramserver.cli.signals import (
         Interrupted,
         SignalDebouncer,

@@ -20,6 +20,8 @@ from paramserver.config import (
     StatusTokens,
     TlsConfig,
     is_loopback,
+    join_address,
+    parse_address,
     split_address,
     tunneled_host,
 )
@@ -125,6 +127,23 @@ def listening_toward(config: PeerConfig, driver: str) -> PeerConfig:
             "address of the driver's machine that the peers can reach"
         ) from error
     return config.model_copy(update={"cluster": config.cluster.model_copy(update={"host": host})})
+
+
+def reachable_from_cluster(
+    config: PeerConfig, secret: ClusterSecret, join: str | None
+) -> PeerConfig:
+    """Return a copy of ``config`` that listens where the peers of a remote cluster can reach it.
+
+    ``join`` is the coordinator's address, or None for the configured ZooKeeper. Nothing changes if the
+    user has chosen an interface, or if the port would be open to anybody without the user's consent.
+    """
+    cluster = config.cluster
+    if join is None:
+        join = join_address(*parse_address(cluster.zookeeper.address or "").hosts[0])
+    is_protected = secret or cluster.insecure or cluster.tls.enabled
+    if is_protected and is_loopback(cluster.host) and not is_loopback(split_address(join)[0]):
+        return listening_toward(config, join)
+    return config
 
 
 def behind_tunnel(config: PeerConfig) -> PeerConfig:

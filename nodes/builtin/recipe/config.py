@@ -177,8 +177,7 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
             shards that can share its rows. Each slice adds a little time to every step. A resumed run
             cannot change it.
         max_restarts: The number of automatic restarts from the latest checkpoint after all replicas
-            of a slice are lost. Defaults to 3 if the run starts its own peers, and to 0 in an
-            existing cluster.
+            of a slice are lost.
     """
 
     batch_size: Annotated[int, Field(gt=0, le=MAX_BATCH_SIZE)] = DEFAULT_BATCH_SIZE

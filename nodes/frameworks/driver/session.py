@@ -61,8 +61,6 @@ log = logging.getLogger(__name__)
 class ScriptSession(Session[ScriptPlan]):
     """The driver's session for the run of a script. The arguments are those of `Session`."""
 
-    MAX_RESTARTS_IN_CLUSTER = Session.MAX_RESTARTS  # the loss of all workers needs a restart too
-
     def prepare(
         self, config: ScriptConfig, script: Sequence[str], show: Callable[[Line], None]
     ) -> None:
@@ -233,7 +231,7 @@ class ScriptSession(Session[ScriptPlan]):
         config, run = self._config, self.result.run
         assert self._launched is not None
         if self._joined:
-            async with existing_cluster(config, self._join, page) as peer:
+            async with existing_cluster(config, self._join, page, reachable=True) as peer:
                 yield peer, BootstrapInfo(b"", "")  # the workers' options name the cluster
         else:
             async with new_cluster(config, run, self._launched.host, page, shared=True) as cluster:

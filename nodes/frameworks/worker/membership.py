@@ -7,16 +7,12 @@ from typing import NamedTuple
 
 from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import PeerId, new_identity
-from paramserver.cli import behind_tunnel, listening_toward, without_zookeeper
+from paramserver.cli import behind_tunnel, reachable_from_cluster, without_zookeeper
 from paramserver.config import (
     ClusterSecret,
     PeerConfig,
     TlsConfig,
-    is_loopback,
-    join_address,
-    parse_address,
     read_secret,
-    split_address,
 )
 from paramserver.peer import BootstrapInfo, find_local_run, read_bootstrap_info
 
@@ -78,13 +74,9 @@ def find_membership(
         join, secret, run = local.address, local.read_secret(), local.run
         config = _in_cluster(config, local.cluster)
     if join is not None:
-        config, host = without_zookeeper(config), split_address(join)[0]
-    else:
-        host = parse_address(zookeeper or "").hosts[0][0]
+        config = without_zookeeper(config)
     # The other peers must be able to reach this peer, because they probe it to notice its death.
-    protected = secret or config.cluster.insecure or config.cluster.tls.enabled
-    if protected and is_loopback(config.cluster.host) and not is_loopback(host):
-        config = listening_toward(config, join_address(host, 1) if join is None else join)
+    config = reachable_from_cluster(config, secret, join)
     return Membership(config, me, secret, join, run, lifeline, by_hand=info is None)
 
 

@@ -43,7 +43,20 @@ def test_each_gpu_or_host_gets_a_worker_and_none_that_is_down_is_awaited(script:
     assert workers(peers) == expected
     assert (peers.min_workers, peers.min_shards) == (3, 2 if script else 3)
     assert peers.job.hosts.driver == "10.0.0.1"
-    assert peers.restarts_with_any
+    assert {peers.job.hosts.placement[name] for name in peers.shards} == {"big", "small", "down"}
+
+
+@pytest.mark.parametrize(
+    ("sets", "hosts"),
+    [
+        (["cluster.workers=3"], ["big", "small"]),
+        (["cluster.peers=1"], ["big"]),
+        (["cluster.workers=3", "cluster.shards=1"], ["big"]),
+    ],
+)
+def test_each_host_of_a_script_gets_a_shard_by_default(sets: list[str], hosts: list[str]) -> None:
+    peers = place([BIG, SMALL], *sets, script=True)
+    assert sorted(peers.job.hosts.placement[name] for name in peers.shards) == hosts
 
 
 def test_the_users_numbers_apply() -> None:
