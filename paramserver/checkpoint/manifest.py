@@ -7,9 +7,16 @@ own. Damage to any file of a checkpoint is therefore detected when that file is 
 from __future__ import annotations
 
 import json
-from typing import Annotated, NamedTuple, Self
+from typing import Annotated, Any, NamedTuple, Self
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import (
+    Field,
+    ValidationError,
+    ValidationInfo,
+    field_serializer,
+    field_validator,
+    model_validator,
+)
 
 from paramserver.base import StoredFormat
 from paramserver.checkpoint.messages import FileName, StoredSlice
@@ -17,7 +24,7 @@ from paramserver.cluster.messages import Folder
 from paramserver.config import FrozenModel, RunSpec, StoredRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
-from paramserver.scheduler import SavedProgress
+from paramserver.scheduler import SavedProgress, StoredProgress, read_progress
 
 FORMAT = StoredFormat("paramserver-checkpoint", version=9, oldest=9)
 """The format of a checkpoint.
@@ -43,7 +50,22 @@ class SavedRun(FrozenModel):
     """
 
     spec: StoredRunSpec
-    progress: SavedProgress
+    progress: StoredProgress
+
+    @field_validator("progress", mode="plain")
+    @classmethod
+    def _read_progress(cls, state: Any, info: ValidationInfo) -> Any:
+        """Validate a stored state as that of the run ``spec``, unless that is invalid itself."""
+        if isinstance(state, SavedProgress) or "spec" not in info.data:
+            return state
+        try:
+            return read_progress(state, info.data["spec"])
+        except BadCheckpoint as error:
+            raise ValueError(error.text) from None
+
+    @field_serializer("progress")
+    def _write_progress(self, progress: StoredProgress) -> dict[str, Any]:
+        return progress.to_dict()
 
 
 class Version(FrozenModel):
@@ -113,11 +135,10 @@ class Manifest(FrozenModel):
             raise ValueError("its parent is not an earlier checkpoint")
         if self.run is None:
             return self
-        spec, progress, consistency = self.run.spec, self.run.progress, self.spec.consistency
-        found = spec.table, progress.consistency, progress.examples_per_epoch
-        if found != (self.spec, consistency, spec.examples):
-            raise ValueError("the run's state does not match its specification")
-        if consistency == "bsp" and {one.step for one in self.slices} - {progress.updates}:
+        if self.run.spec.table != self.spec:
+            raise ValueError("the run's table does not match its specification")
+        steps = {one.step for one in self.slices}
+        if self.spec.consistency == "bsp" and steps - {self.run.progress.updates}:
             raise ValueError("the run and its slices are not at the same step")
         return self
 
@@ -173,10 +194,7 @@ def slice_file_name(index: int, number: int) -> str:
 
 def encode_manifest(manifest: Manifest) -> bytes:
     """Return a manifest as JSON, with its format and a checksum."""
-    document = manifest.model_dump(mode="json")
-    if manifest.run is not None:
-        document["run"]["progress"] = manifest.run.progress.to_dict()
-    return FORMAT.encode(document)
+    return FORMAT.encode(manifest.model_dump(mode="json"))
 
 
 def decode_manifest(content: bytes, where: str = "the manifest") -> Manifest:

@@ -7,14 +7,14 @@ which runs start or which workers a run gets (see `paramserver.cluster.leader`).
     host            starts and stops this peer's scheduler replicas as the cluster map changes
     serving/        turns requests into events, and carries out the resulting instructions
     replicated/     sends the log of events to the backups
-    machine/        the state machine: a run's phases, and the handling of each event
+    machine/        the state machine of each kind of run: its phases, and the handling of each event
     dispatch/       divides examples among workers in BSP, SSP and ASP, and for evaluation
     state/          records of workers, statistics, validations and user-visible events
     advice          the names by which error messages refer to a run's settings
     messages        the requests and replies that workers, drivers and operators exchange with it
     run_document    the format of a run's status
 
-Start reading at `paramserver.scheduler.machine.handlers.handle`.
+Start reading at `paramserver.scheduler.machine.kinds`.
 """
 
 from typing import TYPE_CHECKING
@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.scheduler.advice import microbatches_setting
+    from paramserver.scheduler.advice import microbatches_option
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.host import SchedulerHost
+    from paramserver.scheduler.machine.kinds import StoredProgress, new_run, read_progress
     from paramserver.scheduler.machine.progress import SavedProgress
-    from paramserver.scheduler.machine.run import Run
     from paramserver.scheduler.run_document import (
         EpochEnd,
         FollowDocument,

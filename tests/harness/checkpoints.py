@@ -26,8 +26,8 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import StorageFailed
-from paramserver.scheduler.machine.progress import SavedProgress
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
+from paramserver.scheduler.machine.table.saved import SavedTableProgress
 
 SIZE = 2000
 PHASES = [{"first": 3, "learning_rate": [[0, 0.1], [2, 0.2]], "momentum": [[0, 0.5], [2, 0.6]]}]
@@ -68,7 +68,7 @@ def prepare(
     spec, checkpoints = SPEC.model_copy(update={"attempt": attempt}), log.checkpoints
     position, _ = log.take_over()
     folder = folder_name(position, attempt, step, secrets.token_hex(4))
-    scheduler = Run(spec, 0.0)
+    scheduler = TableRun(spec, 0.0)
     scheduler.step.number = step
     try:
         slices = write_slices(checkpoints, folder, spec.table, step)
@@ -85,7 +85,9 @@ def prepare(
         folder=folder,
         slices=tuple(slices),
         opaque=files,
-        run=SavedRun(spec=spec, progress=SavedProgress.from_dict(scheduler.progress(0.0), spec)),
+        run=SavedRun(
+            spec=spec, progress=SavedTableProgress.from_dict(scheduler.progress(0.0), spec)
+        ),
     )
 
 

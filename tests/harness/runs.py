@@ -9,7 +9,6 @@ from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import Phase, TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.scheduler.machine.events import Event, Tick
-from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import (
     Assign,
     EvictWorker,
@@ -17,7 +16,9 @@ from paramserver.scheduler.machine.instructions import (
     PermitPull,
     Reject,
 )
+from paramserver.scheduler.machine.kinds import machine_for
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,
@@ -68,20 +69,20 @@ def report(who: PeerId, **fields: Any) -> Report:
 
 def apply_event(run: Run, event: Event, now: float) -> list[Instruction]:
     """Apply an event and return its instructions; raise the error if the run rejects it."""
-    instructions = handle(run, event, now)
+    instructions = machine_for(run.spec).handle(run, event, now)
     for one in instructions:
         if isinstance(one, Reject):
             raise one.error
     return instructions
 
 
-def request_work(run: Run, who: PeerId, now: float) -> Work | None:
+def request_work(run: TableRun, who: PeerId, now: float) -> Work | None:
     """Request a task for a worker without reporting results; return None if it must wait."""
     result = apply_event(run, report(who, wants_work=True, number=0), now)
     return next((one.work for one in result if isinstance(one, Assign) and one.worker == who), None)
 
 
-def request_pull(run: Run, who: PeerId, step: int, now: float) -> int | None:
+def request_pull(run: TableRun, who: PeerId, step: int, now: float) -> int | None:
     """Request an SSP pull for `step`; return the slowest worker's step, or None if blocked."""
     result = apply_event(
         run, RequestPull(run="run", worker=who.name, incarnation=who.incarnation, step=step), now
@@ -128,7 +129,7 @@ def waits_at(plan: StepPlan, step: int, committed: int | None = None) -> dict[st
     return {"microbatches": done, "progress": progress, "speed": SPEED}
 
 
-def plan_of(run: Run, who: PeerId) -> StepPlan:
+def plan_of(run: TableRun, who: PeerId) -> StepPlan:
     """Return a worker's part of the open steps, even if it has reported to be following it."""
     return run.step.plan_for(run.workers.active[who], run.workers)
 
@@ -158,7 +159,7 @@ def results_for(work: Work | None, loss: float = 1.0, accuracy: float = 1) -> di
     return {}
 
 
-def start_run(run: Run, *who: PeerId) -> None:
+def start_run(run: TableRun, *who: PeerId) -> None:
     """Add workers to a run and start training; the first worker initializes the weights."""
     for one in who:
         apply_event(run, report(one), 0.0)

@@ -37,10 +37,12 @@ from paramserver.cluster.map import ClusterMap
 from paramserver.config import TableRunSpec, read_credential
 from paramserver.errors import BadCheckpoint, InvalidDocument, UserError
 from paramserver.scheduler.dispatch.ranges import EpochQueue
-from paramserver.scheduler.machine import saved
+from paramserver.scheduler.machine.saved import SavedTotals
+from paramserver.scheduler.machine.script.saved import SavedScriptTotals
+from paramserver.scheduler.machine.table import saved
 from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.follow import FollowState
-from paramserver.scheduler.state.statistics import Totals
+from paramserver.scheduler.state.statistics import PushTotals, ScriptTotals, Totals
 from paramserver.training.detached.stored import Claim, StoredRun, open_runs
 from paramserver.training.driver.rollback import request_rollback
 from tests.harness.checkpoints import forged
@@ -95,7 +97,9 @@ def test_a_default_record_may_not_change_its_values() -> None:
 @pytest.mark.parametrize(
     ("working", "stored"),
     [
-        (Totals, saved.SavedTotals),
+        (Totals, SavedTotals),
+        (PushTotals, saved.SavedPushTotals),
+        (ScriptTotals, SavedScriptTotals),
         (EpochQueue, saved.SavedQueue),
         (ValidationHistory, saved.SavedValidations),
         (FollowState, saved.SavedFollow),

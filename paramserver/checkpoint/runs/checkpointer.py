@@ -56,7 +56,7 @@ from paramserver.errors import (
     ParamserverError,
     StorageFailed,
 )
-from paramserver.scheduler import Run, SavedProgress
+from paramserver.scheduler import new_run, read_progress
 from paramserver.scheduler.messages import ResumeRun
 
 _log = logging.getLogger(__name__)
@@ -144,7 +144,9 @@ class Checkpointer:
                 moment = spec.attempt, step_of(state)
                 if (training or version) and previous and previous.owner == log.owner:
                     last = Checkpoint.of(checkpoints, previous)
-                    same_settings = all(last.run[key] == state[key] for key in _OPERATOR_KEYS)
+                    same_settings = all(
+                        last.run.get(key) == state.get(key) for key in _OPERATOR_KEYS
+                    )
                     is_same = same_settings and attempt_and_step(previous.folder) == moment
                     if is_same and (version is None or _has_record(previous, version)):
                         log.newest = previous
@@ -183,7 +185,7 @@ class Checkpointer:
                     file.name: await run(log.write_file, folders[0], file, size=file.stat().st_size)
                     for file in files
                 },
-                run=SavedRun(spec=spec, progress=SavedProgress.from_dict(state, spec)),
+                run=SavedRun(spec=spec, progress=read_progress(state, spec)),
                 chain=chain,
                 parent=increment.parent if increment and has_increments else None,
             )
@@ -314,7 +316,7 @@ class Checkpointer:
         state = state or OptimizerState()
         start = await self._calls.run(WarmStart, self._spec.table, weights, rows, state)
         await self._load(start.slices, "model", None, partial(self._calls.run, start.read))
-        await self._resume(Run(self._spec, 0.0).progress(0.0), 0)
+        await self._resume(new_run(self._spec, 0.0).progress(0.0), 0)
 
     async def _resume(self, state: Mapping[str, object], updates: int) -> None:
         message = ResumeRun(run=self._spec.name, state=dict(state), updates=updates)

@@ -30,7 +30,7 @@ from paramserver.checkpoint.storage.identity import find_storage
 from paramserver.checkpoint.storage.urls import ObjectUrl, parse_location
 from paramserver.config import RunSpec
 from paramserver.errors import BadCheckpoint, StorageFailed
-from paramserver.scheduler import SavedProgress
+from paramserver.scheduler import read_progress
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ class Checkpoint:
         These may have been replaced since the checkpoint was read, while `manifest` has the saved ones.
         Call this method to store the checkpoint again, as a rollback does.
         """
-        run = SavedRun(spec=self.spec, progress=SavedProgress.from_dict(self.run, self.spec))
+        run = SavedRun(spec=self.spec, progress=read_progress(self.run, self.spec))
         return self.manifest.model_copy(update={"spec": self.spec.table, "run": run})
 
     def read(self, name: str) -> bytes:
@@ -172,7 +172,7 @@ class Checkpoint:
 
 def step_of(run: Mapping[str, Any]) -> int:
     """Return the step number for a checkpoint, given the scheduler's saved state ``run``."""
-    return int(run["step"] if run["consistency"] == "bsp" else run["steps"])
+    return int(run["step"] if run.get("consistency") == "bsp" else run["steps"])
 
 
 def folder_name(

@@ -20,12 +20,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from paramserver.base import Count, Span
+from paramserver.config import TableRunSpec
 from paramserver.errors import BadMessage
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.messages import AssignedRange, SyncProgress, TrainRange
 from paramserver.scheduler.state.records import Assignment, MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
-from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.state.statistics import TableStatistics
 
 MAX_ASSIGNMENT_PUSHES = 32
 MAX_RESERVED = 1024
@@ -103,7 +104,7 @@ class RangeAssigner:
         closed: In DiLoCo, the number of the newest synchronization whose round is known to be closed.
     """
 
-    spec: Spec = field(repr=False)
+    spec: Spec[TableRunSpec] = field(repr=False)
     bound: StalenessBound
     granted: int = 0
     queue: EpochQueue = field(default_factory=EpochQueue)
@@ -117,7 +118,13 @@ class RangeAssigner:
         return Assignment(self.granted, epoch, span, span.start, evaluate)
 
     def task_for(
-        self, worker: Worker, stride: int, workers: int, statistics: Statistics, *, stopping: bool
+        self,
+        worker: Worker,
+        stride: int,
+        workers: int,
+        statistics: TableStatistics,
+        *,
+        stopping: bool,
     ) -> TrainRange | None:
         """Return the rest of a worker's assignment, granting a new one if it has none.
 
@@ -150,7 +157,7 @@ class RangeAssigner:
         self.bound.enter(worker.step)
 
     def reserve(
-        self, worker: Worker, stride: int, workers: int, statistics: Statistics
+        self, worker: Worker, stride: int, workers: int, statistics: TableStatistics
     ) -> TrainRange | None:
         """Return the range that follows a worker's training assignment, reserving one if necessary.
 
@@ -181,7 +188,7 @@ class RangeAssigner:
         progress: SyncProgress,
         batch_size: int,
         workers: int,
-        statistics: Statistics,
+        statistics: TableStatistics,
         *,
         stopping: bool,
     ) -> tuple[list[AssignedRange], bool]:
@@ -232,7 +239,12 @@ class RangeAssigner:
         return sum(worker.excused < self.closed and bool(worker.training) for worker in workers)
 
     def _next_range(
-        self, worker: Worker, stride: int, workers: int, statistics: Statistics, pushes: int = 0
+        self,
+        worker: Worker,
+        stride: int,
+        workers: int,
+        statistics: TableStatistics,
+        pushes: int = 0,
     ) -> tuple[int, Span] | None:
         """Return the next (epoch, range) for a worker, or None if there is none now.
 
@@ -266,7 +278,7 @@ class RangeAssigner:
         number: int,
         position: int,
         sums: MetricSums,
-        statistics: Statistics,
+        statistics: TableStatistics,
         now: float,
     ) -> Assignment | None:
         """Record that a worker advanced assignment `number` to `position` with one push.
@@ -358,7 +370,9 @@ class RangeAssigner:
         return replace(self.queue, requeued=deque(ranges))
 
 
-def _train_range(work: Assignment, stride: int, step: int, statistics: Statistics) -> TrainRange:
+def _train_range(
+    work: Assignment, stride: int, step: int, statistics: TableStatistics
+) -> TrainRange:
     """Return the task that trains on the unreported part of an assignment, starting at `step`."""
     start, stop = work.position, work.span.stop
     return TrainRange(work.number, work.epoch, start, stop, stride, step, statistics.fixed_rate)

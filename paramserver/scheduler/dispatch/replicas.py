@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from paramserver.base import PeerId
-from paramserver.scheduler.advice import microbatches_setting
+from paramserver.scheduler.advice import microbatches_option
 from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.messages import Place, ReplicaPlan, ReplicaProgress
 from paramserver.scheduler.state.records import Worker
@@ -190,7 +190,7 @@ class Replicas:
         assert self.plan is not None
         if count != self.plan.microbatches:
             message = (
-                f"a step now has {count} microbatches; set {microbatches_setting(workers.spec)} for "
+                f"a step now has {count} microbatches; set {microbatches_option()} for "
                 "bit-identical results"
             )
             workers.journal.record_microbatches(count, message, now)

@@ -16,9 +16,8 @@ from functools import lru_cache
 from operator import attrgetter
 
 from paramserver.base import PeerId, Span, pluralize, report_interval
-from paramserver.config import Window
+from paramserver.config import TableRunSpec, Window
 from paramserver.errors import BadMessage
-from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.dispatch.balancing import (
     balance,
     measured_speeds,
@@ -30,7 +29,7 @@ from paramserver.scheduler.messages import AssignedWindow, DataFile, MicrobatchD
 from paramserver.scheduler.state.journal import MAX_EVENTS, Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
-from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.state.statistics import TableStatistics
 from paramserver.scheduler.state.workers import Workers
 
 LOOKAHEAD_REPORTS = 3
@@ -114,7 +113,7 @@ class BspSteps:
         file: In a follow run, the file that the current epoch consists of.
     """
 
-    spec: Spec = field(repr=False)
+    spec: Spec[TableRunSpec] = field(repr=False)
     microbatches: int
     number: int = 0
     committed: int = 0
@@ -261,7 +260,7 @@ class BspSteps:
         self.microbatches = count
         message = (
             f"{reason}: a step has {pluralize(count, 'microbatch', 'microbatches')} from step "
-            f"{self.horizon} on; set {microbatches_setting(self.spec)} for bit-identical results"
+            f"{self.horizon} on; set train.microbatches for bit-identical results"
         )
         journal.record_microbatches(count, message, now)
 
@@ -438,7 +437,9 @@ class BspSteps:
             step += 1
         return step - self.number
 
-    def close(self, statistics: Statistics, journal: Journal, now: float, count: int = 1) -> None:
+    def close(
+        self, statistics: TableStatistics, journal: Journal, now: float, count: int = 1
+    ) -> None:
         """Add the metrics of the next `count` steps to the statistics, and advance past them.
 
         The shards must have committed those steps, which must lie in one window.

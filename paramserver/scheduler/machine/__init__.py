@@ -4,15 +4,19 @@ The state machine is deterministic and never reads a clock, so replicas that han
 the same recorded times stay identical. `paramserver.scheduler.serving` does the networking. How work is
 divided is in `paramserver.scheduler.dispatch`.
 
+    kinds           selects the machine for a run's kind; start reading at `Machine.handle`
+    table/          the machine of a run whose weights are in a table
+    script/         the machine of a run whose workers execute a script
+
+The two machines do not import each other. They share the other modules:
+
     events          the inputs: requests from peers, and the scheduler's own observations
     instructions    the outputs: replies, tasks and evictions for the service to carry out
-    handlers        applies one event to a run; start reading at `handle`
-    run             the whole state of a run, and the transitions between its phases
-    assignment      chooses a worker's next task, and takes tasks away from stragglers
-    controls        an operator's changes: batch size, learning rate, disabled workers
-    review          adapts the microbatches to unequal workers, and says why a run is slow
-    scripts         the reports and evictions of workers that execute a script
-    succession      chooses a script's main worker, and its successor
+    run             a run's workers, statistics and checkpoints, and how it ends
+    handlers        joins, heartbeats, requests for checkpoints, and stops
+    controls        disables and enables workers for an operator
+    review          adapts the shares of a step to unequal workers
+    stragglers      tells the user which workers make no progress
     progress        the part of the state that a checkpoint stores
     saved           the stored form of each part of that progress
     report          builds the run's status document and the driver's directive

@@ -7,9 +7,13 @@ from __future__ import annotations
 
 from paramserver.rpc import message
 from paramserver.scheduler.messages import (
+    AwaitPlan,
+    AwaitSnapshot,
+    AwaitStep,
     BestModelSaved,
     CheckpointDone,
     FeedStatus,
+    FetchEvalStats,
     Heartbeat,
     LearnFile,
     Leave,
@@ -134,3 +138,6 @@ Observation = (
 """The events that the scheduler's service creates itself."""
 
 Event = WorkerRequest | ControlRequest | Observation
+
+Query = AwaitPlan | AwaitSnapshot | AwaitStep | FetchEvalStats
+"""The requests that only read the state of one kind of run. They are not events."""

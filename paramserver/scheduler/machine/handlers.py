@@ -1,132 +1,48 @@
-"""Event handlers: apply each event to a `Run` and collect the resulting instructions."""
+"""The handling of events that every kind of run shares."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import assert_never
-
-from paramserver.base import PeerId, stable_name
+from paramserver.base import PeerId
 from paramserver.config import Phase
-from paramserver.errors import (
-    Diverged,
-    NotReady,
-    ParamserverError,
-    Rejected,
-    ShardFull,
-)
-from paramserver.scheduler.machine import controls, review
+from paramserver.errors import NotReady, Rejected
 from paramserver.scheduler.machine.events import (
     CutOff,
     Disconnected,
-    EvalStatsReceived,
     Event,
-    EvictionConfirmed,
-    RequestExpired,
+    Query,
     Stalled,
     Suspected,
     Tick,
 )
-from paramserver.scheduler.machine.instructions import (
-    Answer,
-    Instruction,
-    Reject,
-    Respond,
-    SnapshotDue,
-    StatusChanged,
-)
+from paramserver.scheduler.machine.instructions import Answer
 from paramserver.scheduler.machine.run import Run
-from paramserver.scheduler.machine.script import membership
-from paramserver.scheduler.machine.table import assignment, follow
 from paramserver.scheduler.messages import (
-    Ack,
-    BestModelSaved,
     CheckpointDone,
     CheckpointRequested,
-    FeedStatus,
     Heartbeat,
-    LearnFile,
     Leave,
     Report,
     RequestCheckpoint,
-    RequestPull,
-    ResumeRun,
-    SetBatchSize,
-    SetLearningRate,
-    SetWorkerEnabled,
-    SnapshotAt,
-    SolverStepDone,
-    StepProgress,
     StopRun,
-    SyncProgress,
-    SyncState,
-    TakeSnapshot,
 )
-from paramserver.scheduler.state.records import MetricSums, Worker
+from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.workers import FatalError
 
 
-def handle(run: Run, event: Event, now: float) -> list[Instruction]:
-    """Apply one event to a run. This is deterministic and performs no I/O.
-
-    Args:
-        run: The state, which is modified in place.
-        event: A request from a peer or an observation of the scheduler.
-        now: Monotonic time in seconds.
-
-    Returns:
-        The instructions to execute, in order. A rejected event yields a `Reject` instruction.
-    """
-    run.commands += 1
-    run.time = now
-    revision = run.revision
-    try:
-        reply = _dispatch(run, event, now)
-        if reply is not None:
-            run.instructions.append(Respond(reply))
-    except ParamserverError as error:
-        run.instructions.append(Reject(error))
-    if run.spec.runs_script:
-        membership.follow_workers(run, now)
-    if run.needs_scheduling:
-        run.needs_scheduling = False
-        assignment.assign_tasks(run, tuple(run.idle), now)
-        if run.snapshot_step is not None and run.halted:
-            run.instructions.append(SnapshotDue())
-    for peer, step in run.ranges.bound.release():
-        assignment.permit_pull(run, peer, step, now)
-    if run.revision != revision:
-        run.instructions.append(StatusChanged())
-    instructions, run.instructions = run.instructions, []
-    return instructions
-
-
-def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
-    """Call the handler of an event; return the reply, or None if there is no specific reply.
+def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
+    """Handle an event for which the run's own kind has no handler; return the reply, if it has one.
 
     Raises:
-        ParamserverError: The event is rejected.
+        Evicted: The event is a heartbeat of an evicted worker.
+        Rejected: The event is for another kind of run.
     """
     match event:
-        case Report():
-            return _report(run, event, now)
-        case RequestPull():
-            _request_pull(run, PeerId(event.worker, event.incarnation), event.step, now)
         case Heartbeat(preparing=str(activity)):
             run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
         case Heartbeat():
             run.workers.record_heartbeat(peer := PeerId(event.worker, event.incarnation), now)
             if event.transferring and peer in run.workers.active:
                 run.workers.active[peer].transferred_at = now
-        case Tick():
-            if event.starved:
-                run.workers.empty_since = now
-            _tick(run, now)
-        case RequestExpired():
-            peer = PeerId(event.worker, event.incarnation)
-            if event.pulls:
-                run.ranges.bound.waiting.pop(peer, None)
-            else:
-                run.idle.pop(peer, None)
         case Disconnected():
             run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
         case Suspected():
@@ -138,36 +54,10 @@ def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
             run.evict(
                 PeerId(event.worker, event.incarnation), "graceful shutdown", now, cause="left"
             )
-        case EvictionConfirmed():
-            run.confirm_eviction(PeerId(event.worker, event.incarnation), event.highest)
-        case EvalStatsReceived():
-            run.evaluations.incoming_stats = event.assignment, event.stats
-        case BestModelSaved(in_progress=True):
-            run.evaluations.pending_since = now
-        case BestModelSaved():
-            run.best_model_saved(event.pass_id, now)
-        case SolverStepDone():
-            run.solver_step_done(
-                event.step, now, next_minibatch=event.next_minibatch, last=event.finished
-            )
         case StopRun():
             run.stop(event.reason, now)
         case Stalled():
             run.statistics.count_stall(event.seconds)
-        case TakeSnapshot():
-            return _take_snapshot(run, event, now)
-        case ResumeRun():
-            if run.phase is Phase.INITIALIZE:
-                run.restore(event.state, event.updates, now)
-        case LearnFile():
-            follow.learn_file(run, event, now)
-        case FeedStatus():
-            follow.record_status(run, event, now)
-        case RequestCheckpoint() if run.follow is not None:
-            raise Rejected(
-                f"run {run.spec.name} commits a checkpoint after each file, and no others: "
-                "`paramserver runs versions` lists them"
-            )
         case RequestCheckpoint():
             run.revision += 1
             return CheckpointRequested(run.checkpoints.request())
@@ -175,102 +65,22 @@ def _dispatch(run: Run, event: Event, now: float) -> Answer | None:
             run.revision += 1
             run.checkpoints.record(event.number, event.directory, event.error)
             run.journal.record_checkpoint(event.directory, event.error, now)
-        case SetBatchSize():
-            controls.set_batch_size(run, event.batch_size, now)
-        case SetLearningRate():
-            controls.set_learning_rate(run, event.learning_rate, now)
-        case SetWorkerEnabled():
-            change = controls.enable_worker if event.enabled else controls.disable_worker
-            change(run, event.name, now)
         case _:
-            assert_never(event)
+            raise wrong_kind(run, event)
     return None
 
 
-def _tick(run: Run, now: float) -> None:
-    """Check all timeouts: evict dead workers, reassign stragglers' tasks, fail an empty run."""
-    if run.finished:
-        return
-    evaluations = run.evaluations
-    if evaluations.pending_best is not None and now - evaluations.pending_since > run.spec.timeout:
-        run.end_validation(now)  # the driver is unresponsive: skip the best model rather than hang
-    if run.spec.runs_script:
-        membership.tick(run, now)
-    else:
-        for peer, reason in run.workers.timed_out(now):
-            run.evict(peer, reason, now)
-    if (error := run.workers.no_workers_error(now)) is not None:
-        run.fail(error, now)
-    assignment.reassign(run, now)
-    assignment.record_stragglers(run, now)
-    review.review_speed(run, now)
-
-
-# Workers
-
-
-def _report(run: Run, report: Report, now: float) -> Answer | None:
-    """Record a worker's report and queue its request for work. An unknown worker joins the run.
-
-    Raises:
-        Evicted: This incarnation was evicted, or its dataset differs from the run's.
-    """
-    peer = PeerId(report.worker, report.incarnation)
-    workers = run.workers
-    if (report.replica is not None) != run.spec.runs_script:
-        raise Rejected(f"run {run.spec.name} needs another kind of worker than {peer.name}")
-    worker = workers.active.get(peer)
-    if worker is None:
-        workers.raise_if_evicted(peer)
-        worker = _join(run, peer, report, now)
-    worker.mark_alive(now)
-    if report.number > worker.last_report:
-        worker.last_report = report.number
-        _record(run, worker, report, now)
-    if report.sync is not None:
-        return _sync_state(run, worker, report.sync, now)
-    if report.reserve and run.stopped_because is None and not workers.is_disabled(worker):
-        reserved = run.ranges.reserve(worker, run.stride, workers.enabled_count, run.statistics)
-        if reserved is not None:
-            return reserved
-    if not report.wants_work:
-        # An empty plan frees a worker whose push still waits for a banned worker's microbatches.
-        if report.progress is not None and run.finished:
-            return replace(run.step.plan_for(worker, workers), windows=[])
-        if report.progress is not None and report.progress.plan != worker.plan:
-            return run.step.plan_for(worker, workers)
-        return Ack(revoked=bool(report.ranges) and worker.assignment is None)
-    workers.raise_if_evicted(peer)
-    run.idle[peer] = None
-    if run.phase is Phase.TRAIN and not all(item.ranges for item in run.step.assignments):
-        run.step.cover(workers)  # the open steps had no worker left
-        run.needs_scheduling = True
-    if not run.needs_scheduling:  # otherwise `handle` schedules all idle workers
-        assignment.assign_tasks(run, (peer,), now)
-    return None
-
-
-def _sync_state(run: Run, worker: Worker, progress: SyncProgress, now: float) -> SyncState:
-    """Handle a DiLoCo worker's progress report, and return the reply.
-
-    The reply has any new ranges of examples that the worker asked for, and the run's current settings.
-    """
-    run.workers.raise_if_evicted(worker.id)
-    if progress.trained not in (0, worker.trained):  # only new examples count as progress
-        assignment.record_completion(run, worker, 0, now)
-    worker.trained = progress.trained
-    ranges = run.ranges
-    ranges.record_sync(worker, progress)
-    stopping = run.stopped_because is not None or run.workers.is_disabled(worker)
-    count = max(run.workers.enabled_count, 1)
-    new, drained = ranges.extend(
-        worker, progress, run.stride, count, run.statistics, stopping=stopping
+def wrong_kind(run: Run, request: Event | Query) -> Rejected:
+    """Return the error for a request that only another kind of run can serve."""
+    if isinstance(request, Report):
+        return Rejected(f"run {run.spec.name} needs another kind of worker than {request.worker}")
+    return Rejected(
+        f"{type(request).__name__} does not apply to run {run.spec.name}, whose task is "
+        f"{run.spec.task!r}"
     )
-    rate, stalled = run.statistics.fixed_rate, ranges.stalled(run.workers.active.values())
-    return SyncState(ranges.due, len(ranges.bound.steps), stalled, new, drained, run.stride, rate)
 
 
-def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
+def add_worker(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
     """Add a worker to the run, evicting any other active incarnation of its name.
 
     Incarnations have no order, so the evicted one is not banned. If this report is a delayed one of a
@@ -278,138 +88,38 @@ def _join(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
     go on doing so, because only one of them can be a member of the cluster.
 
     Raises:
-        Evicted: The worker's dataset differs from the run's.
+        Evicted: This incarnation was evicted.
     """
+    run.workers.raise_if_evicted(peer)
     if (other := run.workers.by_name.get(peer.name)) is not None:
         run.evict(other, f"replaced by the incarnation {peer}", now)
     run.revision += 1
     if report.kind:
         run.kinds.add(report.kind)
-    step = run.step.number if run.in_bsp else run.ranges.bound.floor
-    worker = Worker(peer, report.device, report.kind, now, now, run.seconds(now), step, report.host)
+    worker = Worker(
+        peer, report.device, report.kind, now, now, run.seconds(now), step=0, host=report.host
+    )
     run.workers.add(worker)
-    if run.spec.data_fingerprint not in ("", report.data) and report.fatal_error is None:
-        reason = (
-            f"its data differs from the run's (fingerprint {report.data}, expected "
-            f"{run.spec.data_fingerprint}): give every worker the same data"
-        )
-        _evict_failed(run, peer, FatalError(None, reason), now)
-        run.workers.raise_if_evicted(peer)
     return worker
 
 
-def _record(run: Run, worker: Worker, report: Report, now: float) -> None:
-    """Apply the results and errors in a report that is not a duplicate."""
-    calibrated = report.speed is not None and report.progress is None
-    pushed = report.ranges and run.spec.diloco is None  # DiLoCo reports them a round late
-    if report.initialized or calibrated or pushed or report.evaluated:
-        range_pushes = sum(-(-examples // run.stride) for _, _, examples, _ in report.ranges)
-        assignment.record_completion(run, worker, range_pushes, now)
-    if calibrated:
-        assignment.postpone_calibration(worker, now)
-    worker.transient_error = report.transient_error
-    run.statistics.count_report(report.pushes, report.versions, report.repeated)
-    run.statistics.time_usage.add(worker.id.name, report.seconds, run.workers.by_name)
-    if report.repeated > 0:  # an abandoned push also used a sequence number
-        worker.pushes += 1
-    if report.initialized:
-        run.start_training(now)
-    # A worker that lost its microbatches still reports a median from before it slowed down.
-    if calibrated or worker.speed is not None or run.step.has_work(worker.id):
-        worker.speed = report.speed or worker.speed
-    if calibrated:
-        run.step.admit(worker, run.stride, run.workers)
-        run.needs_scheduling = True
-    if report.progress is not None and run.in_bsp:
-        _record_steps(run, worker, report, report.progress, now)
-    if report.ranges:
-        run.ranges.bound.chain_version = max(run.ranges.bound.chain_version, report.chain_version)
-    for number, position, examples, sums in report.ranges:
-        run.range_done(worker, number, position, MetricSums(examples, sums), now)
-    for number, examples, sums, weight in report.evaluated:
-        run.range_evaluated(worker, number, MetricSums(examples, sums, weight), now)
-    if report.replica is not None:
-        membership.record(run, worker, report.replica, now)
-    if report.non_finite_error is not None:
-        _record_non_finite(run, worker, report.non_finite_error, now)
-    if report.full_shard is not None:
-        run.fail(ShardFull(report.full_shard), now)
-    if report.fatal_error is not None:
-        _evict_failed(run, worker.id, FatalError(report.fatal_cause, report.fatal_error), now)
-
-
-def _record_non_finite(run: Run, worker: Worker, reason: str, now: float) -> None:
-    """Evict a worker whose result was NaN or infinite, and fail the run if it has diverged.
-
-    A follow run outlives a bad file, and needs its workers afterwards. It therefore bans a worker only
-    for a second such result that no other worker has confirmed.
-    """
-    is_repeated = any(name == stable_name(worker.id.name) for *_, name, _ in run.workers.non_finite)
-    error = run.workers.record_non_finite(worker, reason, run.statistics, now)
-    if run.follow is not None and error is not None:
-        run.fail(Diverged(f"training on it diverged: {worker.id.name}: {reason}"), now)
-        return
-    run.evict(worker.id, f"quarantined: {reason}", now, ban=run.follow is None or is_repeated)
-    if error is not None:
-        run.fail(Diverged(error), now)
-
-
-def _record_steps(
-    run: Run, worker: Worker, report: Report, progress: StepProgress, now: float
-) -> None:
-    """Record the microbatch results and the progress in a BSP worker's report, and advance the run."""
-    run.step.record(worker, report.microbatches)
-    run.step.record_committed(progress.committed)
-    assignment.record_progress(run, worker, progress, now, computed=bool(report.microbatches))
-    run.advance_steps(now, worker)
-
-
-def _evict_failed(run: Run, peer: PeerId, fatal: FatalError, now: float) -> None:
+def evict_failed(run: Run, peer: PeerId, fatal: FatalError, now: float) -> None:
     """Evict a worker after a fatal error, and fail the run if no worker can work on it."""
     run.evict(peer, fatal.reason, now, ban=True)
     if (error := run.workers.record_fatal_error(peer, fatal)) is not None:
         run.fail(error, now)
 
 
-def _request_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
-    """Permit an SSP pull for `step`, or block it until it is within the staleness bound.
-
-    Raises:
-        Evicted: This incarnation was evicted.
-    """
-    run.workers.record_heartbeat(peer, now)
-    if run.ranges.bound.admits(step):
-        assignment.permit_pull(run, peer, step, now)
-        return
-    run.ranges.bound.waiting[peer] = step
-    worker = run.workers.active.get(peer)
-    if worker is not None and step <= worker.step:  # otherwise it is a prefetch, not a wait
-        worker.assigned_at = None
+def fail_without_workers(run: Run, tick: Tick, now: float) -> None:
+    """Fail a run that has had no worker for too long, unless the leader gives it none."""
+    if tick.starved:
+        run.workers.empty_since = now
+    error = run.workers.no_workers_error(now)
+    if error is not None:
+        run.fail(error, now)
 
 
-# The driver and operators
-
-
-def _take_snapshot(run: Run, request: TakeSnapshot, now: float) -> SnapshotAt:
-    """Return the state for a checkpoint, or the step at which that state will be saved.
-
-    While BSP workers are training, the shards may be ahead of the scheduler, so the reply names a
-    future step. Otherwise it has the current state.
-
-    Raises:
-        NotReady: Training has not started.
-        BadMessage: A step that is said to be committed was never assigned.
-    """
+def require_started(run: Run) -> None:
+    """Raise `NotReady` if the run has no progress to save yet."""
     if run.phase is Phase.INITIALIZE:
         raise NotReady(f"run {run.spec.name} has not started training")
-    if run.spec.runs_script:
-        return membership.snapshot(run, request.committed)
-    if run.in_bsp and not run.halted:
-        return SnapshotAt(step=run.request_snapshot(request.ahead), state=None)
-    run.step.record_committed(request.committed or 0)
-    while run.step.number < (request.committed or 0):
-        run.close_steps(now)
-    state = run.progress(now)
-    return SnapshotAt(
-        step=run.final_step, state=state, chain_version=run.ranges.bound.chain_version
-    )

@@ -9,7 +9,10 @@ from paramserver.errors import Evicted, ParamserverError
 from paramserver.scheduler.messages import (
     Ack,
     CheckpointRequested,
+    EvalStatsChunk,
+    PlanState,
     SnapshotAt,
+    StepLoss,
     StepPlan,
     SyncState,
     TrainRange,
@@ -18,6 +21,13 @@ from paramserver.scheduler.messages import (
 
 Answer = Ack | StepPlan | SyncState | TrainRange | CheckpointRequested | SnapshotAt
 """The messages with which a run replies to a request that does not wait for a task."""
+
+
+class QueryResult(NamedTuple):
+    """The current reply to a query. Unless it `is_ready`, it is sent only when the long poll ends."""
+
+    message: PlanState | SnapshotAt | StepLoss | EvalStatsChunk
+    is_ready: bool = True
 
 
 class Respond(NamedTuple):
@@ -55,7 +65,7 @@ class EvictWorker(NamedTuple):
 
 
 class SnapshotDue(NamedTuple):
-    """Wake the requests that wait for a snapshot; see `Run.snapshot_at`."""
+    """Wake the requests that wait for a snapshot; see `TableRun.snapshot_at`."""
 
 
 class StatusChanged(NamedTuple):

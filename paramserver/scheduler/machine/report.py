@@ -9,8 +9,8 @@ from pydantic import BaseModel
 
 from paramserver.config import Phase
 from paramserver.scheduler.machine.run import Run
-from paramserver.scheduler.machine.table.assignment import stragglers
-from paramserver.scheduler.messages import BestWeights, Directive
+from paramserver.scheduler.machine.stragglers import stragglers
+from paramserver.scheduler.messages import Directive
 from paramserver.scheduler.run_document import (
     CheckpointDocument,
     FollowDocument,
@@ -38,20 +38,21 @@ class RunSummary(BaseModel):
 
 def build_directive(run: Run, now: float) -> Directive:
     """Return the actions that the run currently needs from its driver, with the run's status."""
-    pass_id, last = run.evaluations.pending_best, run.early_stopping.history.last
-    saved, requested = run.checkpoints.number, run.checkpoints.requested
+    details = run.details()
+    saved = run.checkpoints.number
+    requested = run.checkpoints.requested
     # With short epochs that keep improving, the driver may hear from the run only during validations.
     is_training = run.phase in (Phase.TRAIN, Phase.VALIDATE)
     return Directive(
         revision=run.revision,
         attempt=run.spec.attempt,
         initializing=run.phase is Phase.INITIALIZE,
-        save_best=BestWeights(pass_id, run.final_step, last) if pass_id and last else None,
-        checkpoint=max(requested, saved + 1) if is_training and run.follow is None else None,
+        save_best=details.save_best,
+        checkpoint=max(requested, saved + 1) if is_training and details.follow is None else None,
         checkpoint_requested=requested > saved,
         finished=run.finished,
         state=describe(run, now),
-        lost=run.replicas.lost,
+        lost=details.lost,
     )
 
 
@@ -60,15 +61,11 @@ def _phase(run: Run) -> Phase:
     return Phase.TRAIN if run.phase is Phase.SOLVE else run.phase
 
 
-def _waits_for(run: Run, now: float) -> str | None:
-    if run.finished:
-        return None
-    return "a main worker" if run.replicas.lacks_main else run.workers.waits_for(now)
-
-
 def describe(run: Run, now: float) -> RunDocument:
     """Return the run's status as of time `now`, for progress output, the status page and results."""
-    statistics, layer = run.statistics, run.statistics.pretrained
+    statistics = run.statistics
+    details = run.details()
+    pushes = details.pushes
     seconds = run.seconds(now)
     training = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
     active = {peer.name for peer in run.workers.active}
@@ -81,17 +78,17 @@ def describe(run: Run, now: float) -> RunDocument:
         "error": run.error,
         "cause": run.cause,
         "exit_code": run.exit_code,
-        "consistency": run.spec.table.consistency,
+        "consistency": details.consistency,
         "epochs": statistics.epochs_done,
-        "total_epochs": statistics.total_epochs if run.follow is None else 0,
-        "pretraining": layer.name if layer is not None else None,
-        "step": run.step.number,
-        "final_step": run.final_step,
+        "total_epochs": statistics.total_epochs if details.follow is None else 0,
+        "pretraining": details.pretraining,
+        "step": details.step,
+        "final_step": details.final_step,
         "steps": statistics.steps,
         "examples": statistics.examples,
-        "total_examples": statistics.total_examples if run.follow is None else 0,
+        "total_examples": statistics.total_examples if details.follow is None else 0,
         "examples_per_epoch": statistics.examples_per_epoch,
-        "repeated_examples": statistics.repeated_examples,
+        "repeated_examples": pushes.repeated_examples,
         "learning_rate": statistics.learning_rate,
         "elapsed": now - run.journal.started,
         "seconds": seconds,
@@ -100,27 +97,24 @@ def describe(run: Run, now: float) -> RunDocument:
         "samples_per_second": _ratio(statistics.examples, seconds),
         "loss": statistics.loss,
         "metrics": (statistics.recent if training else statistics.last_epoch).means(),
-        "test_metrics": statistics.test.means(),
+        "test_metrics": details.test_metrics,
         "staleness": {
-            "mean": statistics.staleness.mean,
-            "max": statistics.staleness.max,
-            "versions_mean": _ratio(*statistics.versions),
-            "steps": statistics.staleness.dump(),
+            "mean": pushes.staleness.mean,
+            "max": pushes.staleness.max,
+            "versions_mean": _ratio(*pushes.versions),
+            "steps": pushes.staleness.dump(),
         },
-        "pushes": dict(zip(("applied", "duplicate", "rejected"), statistics.pushes, strict=True)),
-        "validation": {
-            "last": run.early_stopping.history.last,
-            "best": run.early_stopping.history.best,
-        },
+        "pushes": dict(zip(("applied", "duplicate", "rejected"), pushes.pushes, strict=True)),
+        "validation": details.validation,
         "stopped_because": run.stopped_because,
-        "waits_for": _waits_for(run, now),
+        "waits_for": None if run.finished else details.waits_for or run.workers.waits_for(now),
         "curves": {
             "training": statistics.training.dump(),
             "validation": statistics.validation.dump(),
         },
         "events": run.journal.dump(),
         "batch_size": run.batch_size,
-        "microbatches": run.step.microbatches,
+        "microbatches": run.microbatches,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
         "workers": {
             peer.name: {
@@ -138,22 +132,8 @@ def describe(run: Run, now: float) -> RunDocument:
         "evicted": {name: str(why) for name, why in evicted.items()},
         "eviction_causes": {name: why.cause for name, why in evicted.items()},
         "disabled": sorted(run.workers.disabled),
-        "deferred": sorted(peer.name for peer in run.replicas.deferred),
-        "follow": _describe_follow(run),
-    }
-
-
-def _describe_follow(run: Run) -> FollowDocument | None:
-    if (follow := run.follow) is None:
-        return None
-    return {
-        "version": follow.version,
-        "files": follow.files,
-        "file": run.step.file.name if run.step.file is not None else None,
-        "scores": list(follow.scores),
-        "quarantined": follow.quarantined,
-        "last_quarantined": follow.last_quarantined,
-        "error": follow.error,
+        "deferred": details.deferred,
+        "follow": details.follow,
     }
 
 

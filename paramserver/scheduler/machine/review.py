@@ -1,6 +1,6 @@
-"""Reviews a run's speed: adapts the shares and microbatches to unequal workers, and gives hints.
+"""Reviews a run's speed: adapts the shares and microbatches to unequal workers.
 
-Built-in runs and scripts are balanced alike. Their workers start with equal shares. A worker is
+Table runs and scripts are balanced alike. Their workers start with equal shares. A worker is
 *overloaded* if, by the newest measurements, other shares would end the step clearly before that worker
 does. Only when the same worker has been overloaded in several reviews in a row, each after a further
 step, do the measurements become the planned speeds, which decide the shares. So neither a slow first
@@ -11,24 +11,18 @@ timing. Only a run with `RunSpec.elastic_microbatches` does so, and only if its 
 and also in their hosts or their kinds of device. Equal devices on one host differ only by passing load,
 which must not change the model that a seed gives.
 
-A hint is a notice in the journal that says why a run is slower than it could be. It never changes the
-run, and each one appears at most once per attempt.
-
 Reviews run on a timer rather than for each report, because they take longer than assigning a step does.
 """
 
 from __future__ import annotations
 
 from paramserver.config import Phase
-from paramserver.scheduler.advice import microbatches_setting
 from paramserver.scheduler.dispatch.balancing import (
     CLEARLY_SLOWER,
     balance,
     equal_shares,
     finish_times,
-    measured_speeds,
     planned_shares,
-    suggest_microbatches,
 )
 from paramserver.scheduler.dispatch.step import COLD_STEPS
 from paramserver.scheduler.machine.run import Run
@@ -36,7 +30,7 @@ from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
 MAX_INTERVAL, INTERVAL_FRACTION = 5.0, 0.1
-"""`review_speed` runs at intervals of `INTERVAL_FRACTION` of the training time so far, but at least
+"""Reviews run at intervals of `INTERVAL_FRACTION` of the training time so far, but at least
 every `MAX_INTERVAL` seconds.
 
 So a new run adapts quickly, and one that has trained for a while ignores a short disturbance.
@@ -50,64 +44,42 @@ MIN_SPEED_RATIO = 1.1
 """The least ratio of the highest speed to the lowest for which the microbatches are adapted."""
 MIN_MICROBATCH_SECONDS = 0.02
 """Overhead dominates a microbatch that is shorter than this, so its measured speed decides nothing."""
-MERGED_MICROBATCHES = 16
-"""The microbatches per worker into which a script's step is divided among unequal workers."""
-MIN_STEPS, MIN_GAIN = 8, 0.2
-"""The conditions for a hint: the least steps that the attempt has trained, and the least fraction by
-which following the hint must be expected to shorten a step.
-"""
-MIN_SECONDS, MIN_PAUSES = 60.0, 10
-"""The hint that one host alone would be faster is given only after every worker has trained for
-`MIN_SECONDS`, and for `MIN_PAUSES` times the run's longest pause.
-
-That keeps warming up or a failover from causing the hint.
-"""
-MIN_GAIN_ALONE = 0.1
-"""The hint that one host alone would be faster is given only if the run is slower by this fraction.
-
-It is below `MIN_GAIN` because the host's speed is underestimated: in a cluster, its shard and its
-transfers take CPU time from its computation.
-"""
-UPDATE_SECONDS, UPDATE_SECONDS_PER_PARAMETER = 0.002, 5e-9
-"""The time that a host alone would need for each update, beside computing the gradient. Nothing
-measures it in a cluster, so these values are meant to be too high rather than too low.
-"""
 
 
-def review_speed(run: Run, now: float) -> None:
-    """Rebalance the microbatches among unequal workers, and give the user hints on a slow run.
-
-    Call this periodically. It does nothing unless the run is training and `Run.review_due` has passed.
-    """
+def begin_review(run: Run, now: float) -> bool:
+    """Return True, and schedule the next review, if the run is training and a review is due."""
     if run.phase is not Phase.TRAIN or now < run.review_due:
-        return
+        return False
     run.review_due = now + min(INTERVAL_FRACTION * run.seconds(now), MAX_INTERVAL)
-    step, is_script = run.step, run.spec.runs_script
-    workers = run.replicas.usable(run.workers) if is_script else step.measured(run.workers)
-    is_fresh = step.number > run.reviewed_step and step.number - step.first >= COLD_STEPS
-    if is_fresh and any(worker.speed and worker.speed.warm for worker in workers):
-        run.reviewed_step = step.number
-        _review_shares(run, workers, now)
-    if not is_script:
-        _record_hint(run, "alone", _faster_alone(run, now), now)
+    return True
 
 
-def _review_shares(run: Run, workers: list[Worker], now: float) -> None:
-    """Count the workers' overloads, and replan if one of them has lasted."""
-    stride, count = run.stride, run.step.microbatches
+def has_new_speeds(run: Run, workers: list[Worker], step: int, first_step: int) -> bool:
+    """Return True if the attempt has warmed up, and taken a step since its shares were reviewed."""
+    is_fresh = step > run.reviewed_step and step - first_step >= COLD_STEPS
+    return is_fresh and any(worker.speed and worker.speed.warm for worker in workers)
+
+
+def review_shares(
+    run: Run, workers: list[Worker], speeds: list[Speed], stride: int, suited: int
+) -> bool:
+    """Count the workers' overloads, and change their planned speeds if one of them has lasted.
+
+    Args:
+        run: The run.
+        workers: The workers that share a step.
+        speeds: Their measured speeds.
+        stride: The number of examples in a step.
+        suited: The number of microbatches that a new plan would have.
+
+    Returns:
+        True if the caller must divide the coming steps anew, into `suited` microbatches.
+    """
+    count = run.microbatches
     shares = planned_shares(workers, count, stride / count)
-    speeds = (
-        _script_speeds(workers, shares, now) if run.spec.runs_script else measured_speeds(workers)
-    )
-    if _may_adapt(run, speeds):
-        if run.spec.runs_script:  # each worker sends one sum, whatever its share
-            speeds = [Speed(speed.example) for speed in speeds]
-        suited = _suited_microbatches(run, speeds)
-    else:
-        suited = count
-        _record_hint(run, "microbatches", _unequal_speeds(run, speeds), now)
     best, least = balance(speeds, suited, stride / suited)
-    times, equal = finish_times(speeds, shares, stride / count), equal_shares(len(workers), suited)
+    times = finish_times(speeds, shares, stride / count)
+    equal = equal_shares(len(workers), suited)
     # A real step also has costs that no shares change, and that the prediction leaves out.
     step = max(least, *(speed.step for speed in speeds))
     limit = least + MIN_OVERLOAD * step
@@ -121,51 +93,16 @@ def _review_shares(run: Run, workers: list[Worker], now: float) -> None:
             worker.overloads += 2
         else:  # equal shares return whenever they overload nobody
             worker.overloads += 1 if is_equal else min((seconds - least) / step / FULL_OVERLOAD, 1)
-    if any(worker.overloads >= MIN_REVIEWS for worker in workers):
-        for worker, speed in zip(workers, speeds, strict=True):
-            worker.planned_speed = None if is_equal else speed
-            worker.overloads = 0
-        _replan(run, suited, now)
+    if all(worker.overloads < MIN_REVIEWS for worker in workers):
+        return False
+    for worker, speed in zip(workers, speeds, strict=True):
+        worker.planned_speed = None if is_equal else speed
+        worker.overloads = 0
+    run.has_adapted |= suited != count
+    return True
 
 
-def _script_speeds(workers: list[Worker], shares: list[int], now: float) -> list[Speed]:
-    """Return the speeds of a script's workers, and now and then forget those of the idle ones.
-
-    A script cannot be calibrated, so an idle worker is measured again by giving it a share. That is
-    rare enough to cost at most `MIN_OVERLOAD` of the time, if the worker is still slow.
-
-    A worker waits for a total until the slowest has sent its sums. So only the shortest wait measures
-    the network, and it covers both directions.
-    """
-    for worker, share in zip(workers, shares, strict=True):
-        if share:
-            worker.calibrate_at = now + MIN_REVIEWS * MAX_INTERVAL / MIN_OVERLOAD
-        elif now >= worker.calibrate_at:
-            worker.speed = None
-    speeds = measured_speeds(workers)
-    transfer = min(speed.transfer for speed in speeds) / 2
-    return [Speed(speed.example, transfer) for speed in speeds]
-
-
-def _replan(run: Run, count: int, now: float) -> None:
-    """Divide the coming steps into `count` microbatches, and those by the planned speeds."""
-    run.has_adapted |= count != run.step.microbatches
-    if run.replicas.plan is not None:
-        run.replicas.publish(run.replicas.plan, count, run.workers, now)
-    elif count != run.step.microbatches:
-        run.step.set_microbatches(count, "to suit the workers' speeds", run.journal, now)
-    run.step.redistribute(run.workers)
-    run.reschedule()
-
-
-def _record_hint(run: Run, name: str, message: str | None, now: float) -> None:
-    if message is not None and name not in run.hinted:
-        run.hinted.append(name)
-        run.journal.record_hint(message, now)
-        run.revision += 1
-
-
-def _may_adapt(run: Run, speeds: list[Speed]) -> bool:
+def may_adapt(run: Run, speeds: list[Speed]) -> bool:
     """Return True if the run may choose its number of microbatches by the workers' speeds.
 
     Equal workers keep the number that the run started with, so that a failure does not change its
@@ -175,67 +112,10 @@ def _may_adapt(run: Run, speeds: list[Speed]) -> bool:
         return False
     mixed = len({(worker.host, worker.device_kind) for worker in run.workers.enabled}) > 1
     unequal = max(speeds).example >= MIN_SPEED_RATIO * min(speeds).example
-    changed = run.step.microbatches != run.spec.table.microbatches
+    changed = run.microbatches != run.spec.microbatches
     return run.has_adapted or (mixed and (unequal or changed))
 
 
-def _suited_microbatches(run: Run, speeds: list[Speed]) -> int:
-    """Return the number of microbatches that suits the speeds; the current one if steps are short."""
-    stride, count = run.stride, run.step.microbatches
-    limit = int(min(speeds).example * stride / MIN_MICROBATCH_SECONDS)
-    if limit < len(speeds):
-        return count
-    limit = min(limit, stride // run.spec.local_steps)
-    if not run.spec.runs_script:
-        return suggest_microbatches(speeds, stride, count, limit)
-    # A script's worker merges its microbatches, so more of them cost nothing. Fewer might not fit.
-    fine = max(min(MERGED_MICROBATCHES * len(speeds), limit), count)
-    after, before = (balance(speeds, n, stride / n).seconds for n in (fine, count))
-    return fine if after < (1 - MIN_OVERLOAD) * before else count
-
-
-def _unequal_speeds(run: Run, speeds: list[Speed]) -> str | None:
-    """Return a hint if another number of microbatches would suit the BSP workers' speeds better."""
-    step, stride, count = run.step, run.stride, run.step.microbatches
-    if not 1 < len(speeds) <= count or step.number - step.first < MIN_STEPS or run.spec.runs_script:
-        return None
-    if (better := _suited_microbatches(run, speeds)) == count:
-        return None
-    after, before = (balance(speeds, n, stride / n).seconds for n in (better, count))
-    if (gain := 1 - after / before) < MIN_GAIN:
-        return None
-    return (
-        f"the workers' speeds differ: {microbatches_setting(run.spec, better)} would shorten a step "
-        f"by up to {100 * gain:.0f} %"
-    )
-
-
-def _faster_alone(run: Run, now: float) -> str | None:
-    """Return a hint if the fastest worker would train faster without the others and their network."""
-    spec, statistics, seconds = run.spec, run.statistics, run.seconds(now)
-    workers, usage = run.workers.enabled, statistics.time_usage.workers
-    # What a solver or a sparse table costs on one host does not follow from the workers' compute time.
-    if spec.uses_solver or spec.table.rows or len(workers) < 2:
-        return None
-    present = seconds - max(worker.seconds_at_join for worker in workers)
-    if present < max(MIN_SECONDS, MIN_PAUSES * statistics.longest_pause):
-        return None
-    # The first rate is too low after a slower attempt, and the second after workers have left.
-    together = max(
-        statistics.examples / seconds,
-        sum(worker.examples / (seconds - worker.seconds_at_join) for worker in workers),
-    )
-    update = (UPDATE_SECONDS + UPDATE_SECONDS_PER_PARAMETER * spec.table.size) / run.stride
-    rates = [
-        (1 / (usage[name].compute / worker.examples + update), name)
-        for worker in workers
-        if (name := worker.id.name) in usage and worker.examples
-    ]
-    alone, name = max(rates, default=(0.0, ""))
-    if together >= (1 - MIN_GAIN_ALONE) * alone:
-        return None
-    digits = 0 if together >= 10 else 2
-    return (
-        f"the host of {name} would finish this run sooner alone: about {alone:,.{digits}f} "
-        f"examples/s, against {together:,.{digits}f} with {len(workers)} workers"
-    )
+def most_microbatches(speeds: list[Speed], examples: int) -> int:
+    """Return the most microbatches into which a step can be divided before overhead dominates them."""
+    return int(min(speeds).example * examples / MIN_MICROBATCH_SECONDS)

@@ -1,47 +1,29 @@
-"""The state of a training run and its phase transitions.
-
-`paramserver.scheduler.machine.handlers` applies events to this state, and
-`paramserver.scheduler.machine.table.assignment` chooses each worker's next task. A lost worker's
-microbatches are reassigned; pushes are identified by (step, microbatch), so duplicates are harmless.
+"""The state that every kind of run has: its workers, journal, statistics, checkpoints and outcome.
 
 The scheduler never reads a clock: callers pass monotonic time in seconds as `now`.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from abc import ABC, abstractmethod
+from collections.abc import Collection
+from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 
-from paramserver.base import PeerId, report_interval
-from paramserver.config import MAX_TABLE_MICROBATCHES, Phase, RunSpec
-from paramserver.errors import Diverged, ParamserverError, UserError
-from paramserver.scheduler.advice import learning_rate_setting
-from paramserver.scheduler.dispatch.evaluation import Evaluations, Split
-from paramserver.scheduler.dispatch.ranges import RangeAssigner
-from paramserver.scheduler.dispatch.replicas import Replicas
-from paramserver.scheduler.dispatch.staleness import StalenessBound
-from paramserver.scheduler.dispatch.step import BspSteps
-from paramserver.scheduler.machine.instructions import EvictWorker, Instruction, SnapshotDue
+from paramserver.base import PeerId
+from paramserver.config import Phase, RunSpec
+from paramserver.errors import ParamserverError
+from paramserver.scheduler.machine.instructions import EvictWorker, Instruction
 from paramserver.scheduler.machine.progress import SavedProgress
-from paramserver.scheduler.machine.saved import (
-    SavedFollow,
-    SavedQueue,
-    SavedSums,
-    SavedTotals,
-    SavedValidations,
-)
-from paramserver.scheduler.messages import DataFile, SnapshotAt
-from paramserver.scheduler.run_document import EvictionCause
-from paramserver.scheduler.state.early_stopping import EarlyStopping, divergence
-from paramserver.scheduler.state.follow import FollowState
+from paramserver.scheduler.machine.saved import SavedTotals
+from paramserver.scheduler.messages import BestWeights
+from paramserver.scheduler.run_document import EvictionCause, FollowDocument, Metrics, Validations
 from paramserver.scheduler.state.journal import Journal
-from paramserver.scheduler.state.records import Checkpoints, MetricSums, Worker
-from paramserver.scheduler.state.serialization import Peer, Spec
-from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.state.records import Checkpoints, Worker
+from paramserver.scheduler.state.serialization import Spec
+from paramserver.scheduler.state.statistics import PushTotals, Statistics
 from paramserver.scheduler.state.workers import Eviction, Workers
 
 _CONFIG = ConfigDict(
@@ -49,27 +31,41 @@ _CONFIG = ConfigDict(
 )
 
 
-@with_config(_CONFIG)
-@dataclass(init=False)
-class Run:
-    """The complete state of one training run, as a deterministic state machine without I/O.
+@dataclass(frozen=True, kw_only=True)
+class Details:
+    """The part of a run's status that depends on its kind; see `RunDocument` and `Directive`.
 
-    A joining replica receives all of it as a snapshot; a checkpoint stores only `progress`.
+    The defaults describe a run that lacks the feature.
+    """
+
+    consistency: str
+    step: int
+    final_step: int | None
+    validation: Validations
+    pretraining: str | None = None
+    test_metrics: Metrics = field(default_factory=dict)
+    pushes: PushTotals = field(default_factory=PushTotals)
+    follow: FollowDocument | None = None
+    waits_for: str | None = None
+    deferred: list[str] = field(default_factory=list)
+    save_best: BestWeights | None = None
+    lost: bool = False
+
+
+@with_config(_CONFIG)
+@dataclass(init=False, repr=False, kw_only=True)
+class Run(ABC):
+    """The state that `TableRun` and `ScriptRun` share.
+
+    A joining replica receives a run's whole state as a snapshot; a checkpoint stores only `progress`.
 
     Attributes:
         spec: The run's spec.
-        batch_size: Current minibatch size, which an operator can change.
+        batch_size: Current minibatch size.
         kinds: Kinds of device that have worked on the run, over all attempts.
         workers: Membership and failure detection.
         statistics: Counters, metrics and training time.
-        step: Training progress in BSP.
-        ranges: Training progress in SSP and ASP.
-        replicas: The plan of a script's workers.
-        evaluations: Validation and test passes.
-        early_stopping: Validation history and stopping criteria.
         checkpoints: The latest checkpoint that was requested, and the latest that was written.
-        idle: Workers that wait for a task, in request order.
-        hinted: The names of the hints that this attempt has given.
         instructions: Output of the event being handled; not serialized.
         phase: Current phase.
         status: "running", "done", "stopped" or "failed".
@@ -79,31 +75,19 @@ class Run:
         revision: Incremented on every user-visible change.
         commands: Number of events handled.
         time: Time of the last event.
-        initializer: The worker that creates the initial weights.
-        needs_scheduling: Whether a task may have become available for an idle worker.
         review_due: Time of the next review of the run's speed.
-        reviewed_step: The BSP step at which the shares were last reviewed.
+        reviewed_step: The step at which the shares were last reviewed.
         has_adapted: Whether a review has changed the number of microbatches in this attempt.
-        solver_ended: Whether the solver has converged or used up its passes.
         stop_reason: Why the user stopped the run.
-        snapshot_step: BSP step at whose start `snapshot` is to be taken.
-        snapshot: In BSP, the result of `progress` that was saved for the last checkpoint request.
-        follow: The state of a follow run after its first fit.
+        snapshot: The result of `progress` that was saved for the last checkpoint request.
     """
 
-    spec: Spec
+    spec: Spec[RunSpec]
     batch_size: int
     kinds: set[str]
     workers: Workers
     statistics: Statistics
-    step: BspSteps
-    ranges: RangeAssigner
-    replicas: Replicas
-    evaluations: Evaluations
-    early_stopping: EarlyStopping
     checkpoints: Checkpoints
-    idle: dict[Peer, None]
-    hinted: list[str]
     instructions: Annotated[
         list[Instruction], PlainValidator(lambda _: []), PlainSerializer(lambda _: None)
     ]
@@ -115,35 +99,26 @@ class Run:
     revision: int = 0
     commands: int = 0
     time: float = 0.0
-    initializer: Peer | None = None
-    needs_scheduling: bool = False
     review_due: float = 0.0
     reviewed_step: int = 0
     has_adapted: bool = False
-    solver_ended: bool = False
     stop_reason: str | None = None
-    snapshot_step: int | None = None
     snapshot: dict[str, Any] | None = None
-    follow: FollowState | None = None
 
-    def __init__(self, spec: RunSpec, now: float) -> None:
-        self.spec, self.batch_size = spec, spec.batch_size
-        self.kinds, self.idle, self.hinted, self.instructions = set(), {}, [], []
-        self.workers = Workers(spec, Journal(now), now)
-        self.statistics = Statistics(spec=spec, last_step_at=now)
-        self.step = BspSteps(spec, spec.table.microbatches)
-        self.ranges = RangeAssigner(spec, StalenessBound(spec.staleness))
-        self.replicas = Replicas()
-        self.evaluations = Evaluations()
-        self.early_stopping = EarlyStopping(spec)
+    def __init__(
+        self, spec: RunSpec, statistics: Statistics, now: float, *, worker_command: str
+    ) -> None:
+        self.spec = spec
+        self.statistics = statistics
+        self.kinds = set()
+        self.workers = Workers(spec, Journal(now), now, worker_command)
         self.checkpoints = Checkpoints()
-        message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
-        message = "waiting for the script's workers" if spec.runs_script else message
-        self.journal.record_phase(self.phase, message, now)
+        self.instructions = []
 
     def __repr__(self) -> str:
         return (
-            f"<Run {self.spec.name}: {self.phase.value}, {self.status}, step {self.step.number}, "
+            f"<{type(self).__name__} {self.spec.name}: {self.phase.value}, {self.status}, "
+            f"step {self.statistics.steps}, "
             f"{self.statistics.examples} examples, {len(self.workers.active)} workers>"
         )
 
@@ -153,349 +128,54 @@ class Run:
         return self.workers.journal
 
     @property
-    def in_bsp(self) -> bool:
-        """True if the run's consistency model is BSP."""
-        return self.spec.table.consistency == "bsp"
-
-    @property
     def finished(self) -> bool:
         """True if the run has ended."""
         return self.phase is Phase.FINISHED
 
     @property
     def stopped_because(self) -> str | None:
-        """Why the run is ending before its last epoch, or None if nothing has stopped it."""
-        return self.stop_reason if self.stop_reason is not None else self.early_stopping.reason
+        """Why the run is ending early, or None if nothing has stopped it."""
+        return self.stop_reason
 
     @property
-    def stride(self) -> int:
-        """The number of examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
-        return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
+    def waits_for_driver(self) -> bool:
+        """True if nothing happens until the driver acts."""
+        return self.finished
 
     @property
-    def final_step(self) -> int | None:
-        """The BSP step from which the run's newest weights can be pulled, or None in SSP and ASP."""
-        return self.step.number if self.in_bsp else None
+    def unfenced(self) -> Collection[PeerId]:
+        """The evicted workers whose examples cannot be reassigned until the shards reject them."""
+        return ()
 
     @property
-    def halted(self) -> bool:
-        """True if the run will not take another step by itself, so nobody should wait for one.
+    @abstractmethod
+    def microbatches(self) -> int:
+        """The current number of microbatches per step."""
 
-        That is the case if it has no enabled worker, or is not training. A validation counts as
-        training, except with a solver, where the driver has to begin the next step.
-        """
-        resumes = self.phase is Phase.VALIDATE and not self.spec.uses_solver
-        return not (self.phase is Phase.TRAIN or resumes) or not self.workers.enabled_count
-
-    @property
-    def _is_complete(self) -> bool:
-        """True if the last epoch is done."""
-        return self.statistics.epochs_done >= self.spec.epochs
-
-    @property
-    def _should_validate(self) -> bool:
-        """True if there is a validation set and the last epoch trained the whole model."""
-        past_pretraining = self.statistics.epochs_done > self.spec.pretraining_epochs
-        return past_pretraining and self.spec.validation_examples > 0
-
-    @property
-    def _should_validate_start(self) -> bool:
-        """True if the weights are those of a warm start, which no later epoch may be able to beat."""
-        spec = self.spec
-        is_candidate = spec.warm_start and spec.validation_examples > 0 and not spec.pretraining
-        return (
-            is_candidate and not self.statistics.steps and self.early_stopping.history.last is None
-        )
+    @abstractmethod
+    def details(self) -> Details:
+        """Return the part of the status that depends on the kind of run."""
 
     def seconds(self, now: float) -> float:
-        """Return the training time so far in seconds, excluding validation."""
-        validating = self.phase is Phase.VALIDATE
-        return self.statistics.seconds(self.evaluations.started_at if validating else now)
+        """Return the training time so far in seconds."""
+        return self.statistics.seconds(now)
 
     def reschedule(self) -> None:
-        """Record that the run's state has changed, so that idle workers are offered tasks again."""
+        """Record a change that may affect what the workers must do."""
         self.revision += 1
-        self.needs_scheduling = True
 
-    # Training
+    # Phases
 
     def start_training(self, now: float) -> None:
-        """Start training once the initial weights are on the shards."""
+        """Start training and its clock, unless the run has started already."""
         if self.phase is Phase.INITIALIZE:
             self.journal.record_phase(Phase.TRAIN, "training started", now)
             self.statistics.start(now)
             self._continue_training(now)
 
-    def set_learning_rate(self, rate: float, now: float) -> None:
-        """Replace the schedule with a constant rate in all work that is assigned from now on.
-
-        The rate travels with the work and then with its pushes. So all slices use the same rate for
-        an update, also if they repeat it after a failover, and the shards need not remember it.
-        """
-        self.step.learning_rate = rate
-        self.statistics.fixed_rate = self.step.next_rate
-        self.journal.record_learning_rate(rate, self.step.horizon if self.in_bsp else None, now)
-        self.revision += 1
-
-    def advance_steps(self, now: float, pace: Worker | None = None) -> None:
-        """Record the BSP steps that are complete, and assign further steps; see `BspSteps.extend`."""
-        if self.spec.runs_script:
-            return
-        while self.phase is Phase.TRAIN and self.step.can_close(self.workers):
-            # One report may complete hundreds of short steps, which are cheaper to count together.
-            limit = self.statistics.training.room
-            if self.snapshot_step is not None and self.snapshot_step > self.step.number:
-                limit = min(limit, self.snapshot_step - self.step.number)
-            self.close_steps(now, self.step.closable(limit))
-        if self.phase is Phase.TRAIN and (self.stopped_because is None or self.spec.uses_solver):
-            self.needs_scheduling |= self.step.extend(self.stride, self.workers, now, pace)
-
-    def close_steps(self, now: float, count: int = 1) -> None:
-        """Record the oldest `count` unfinished BSP steps as done; the shards have committed them."""
-        epochs, file = self.statistics.epochs_done, self.step.file
-        self.step.close(self.statistics, self.journal, now, count)
-        self.early_stopping.check_time_limit(self.statistics.seconds(now))
-        self.revision += 1
-        if self.step.number == self.snapshot_step:
-            self.snapshot, self.snapshot_step = self.progress(now), None
-            self.instructions.append(SnapshotDue())
-        if self.finished:
-            return
-        if self.spec.uses_solver:
-            self.phase = Phase.SOLVE
-            self.reschedule()
-        elif self.follow is not None and file is not None and self.step.file is None:
-            self.follow.files, self.follow.examples = self.follow.files + 1, file.examples
-            self._wait_for_file(now)
-        else:
-            self._after_update(self.statistics.epochs_done > epochs, now)
-
-    def solver_step_done(self, step: int, now: float, *, next_minibatch: bool, last: bool) -> None:
-        """Continue the run after the driver's solver, such as L-BFGS, has set the weights for `step`.
-
-        If `last` is True, training ends. A run that is asked to stop continues until the driver has
-        restored the best weights and sets `last`. If there is a validation set, the weights are
-        validated whenever the solver moves on to the next minibatch.
-        """
-        if self.phase is not Phase.SOLVE or step != self.step.number:
-            return
-        if next_minibatch:
-            self.step.advance_minibatch()
-        self.solver_ended = last and self.stopped_because is None
-        completed = last and self.stop_reason is None
-        if (next_minibatch or completed) and self.spec.validation_examples:
-            self._evaluate("validation", now)
-        elif last:
-            self._end_training(now)
-        else:
-            self.phase = Phase.TRAIN
-            self.step.extend(self.stride, self.workers, now)
-            self.reschedule()
-
-    def range_done(
-        self, worker: Worker, number: int, position: int, sums: MetricSums, now: float
-    ) -> None:
-        """Record that an SSP or ASP worker has trained on its assignment `number` up to `position`."""
-        assignment = self.ranges.record(worker, number, position, sums, self.statistics, now)
-        if assignment is None:
-            return
-        if self.spec.diloco is not None:  # a result may cover several local steps
-            self.statistics.steps += math.ceil(sums.examples / self.batch_size) - 1
-        epochs = self.ranges.pop_finished_epochs()
-        for epoch_sums in epochs:
-            self.statistics.count_epoch(epoch_sums, self.journal, now)
-        self.early_stopping.check_time_limit(self.statistics.seconds(now))
-        self.revision += 1
-        stopping = self.stopped_because is not None
-        # A DiLoCo worker keeps its ranges even if it must stop: it may have trained them already.
-        keeps_ranges = self.spec.diloco is not None
-        if stopping and not keeps_ranges:
-            self.ranges.release(worker)
-        elif self.workers.is_disabled(worker) and not keeps_ranges:
-            self.ranges.release(worker)
-            self.needs_scheduling = True
-        elif assignment.position >= assignment.span.stop:
-            self.ranges.finish(worker)
-        if stopping or epochs:
-            self._after_update(bool(epochs), now)
-
-    def _after_update(self, epoch_done: bool, now: float) -> None:
-        """Decide what the run does after a weight update: train on, validate, finish or fail.
-
-        Divergence is checked, and a validation is started, only at the end of an epoch.
-        """
-        if epoch_done:
-            self.needs_scheduling = True
-            if self._fail_if_diverged(now, final=False):
-                return
-            if self.stop_reason is None and self._should_validate:
-                self._evaluate("validation", now)
-                return
-        if not self.in_bsp:
-            self._end_if_drained(now)
-        elif not self.step.assignments:
-            self._continue_training(now)
-
-    def _fail_if_diverged(self, now: float, *, final: bool) -> bool:
-        """Fail the run and return True if it has diverged; see `divergence`."""
-        error = divergence(
-            self.statistics, self.journal.epochs, self.spec.untrained_loss, final=final
-        )
-        if error is not None:
-            self.fail(Diverged(error), now)
-        return error is not None
-
     def _continue_training(self, now: float) -> None:
-        """Enter the training phase, or end training if the run is complete or stopping."""
         self.phase = Phase.TRAIN
-        if self.spec.runs_script:  # the script decides when it ends
-            self.reschedule()
-            return
-        complete = self._is_complete and not self.spec.uses_solver and self.follow is None
-        if complete or self.solver_ended or self.stopped_because is not None:
-            self._end_training(now)
-        elif self.in_bsp:
-            # A lone worker's speed still holds after a validation, so its next burst need not be short.
-            pace = self.workers.enabled[0] if self.workers.enabled_count == 1 else None
-            self.step.extend(self.stride, self.workers, now, pace)
         self.reschedule()
-
-    def _end_if_drained(self, now: float) -> None:
-        """End SSP or ASP training if no work is left.
-
-        That is the case after the last epoch, or when the run is stopping and no worker has an
-        assignment.
-        """
-        if self.phase is not Phase.TRAIN or self.in_bsp or self.spec.runs_script:
-            return
-        stopped = self.stopped_because is not None and self.ranges.bound.min_step is None
-        if self.statistics.epochs_done >= self.spec.epochs or stopped:
-            self._end_training(now)
-
-    def _end_training(self, now: float) -> None:
-        self.statistics.ended = now
-        self.revision += 1
-        if self.stop_reason is not None:
-            self.finish("stopped", now)
-        # A solver's last trial point may be far worse than its best weights.
-        elif self.spec.uses_solver or not self._fail_if_diverged(now, final=True):
-            if self.spec.test_examples:
-                self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
-                self._evaluate("test", now)
-            else:
-                self._complete(now)
-
-    def _complete(self, now: float) -> None:
-        """End a run that has trained and tested. In a follow run, that was only the first fit."""
-        if not self.spec.follows:
-            self.finish("done", now)
-            return
-        self.follow, self.early_stopping = FollowState(), EarlyStopping(self.spec)
-        self._wait_for_file(now)
-
-    # The files of a follow run
-
-    def _wait_for_file(self, now: float) -> None:
-        """Hold the run and its training clock, so that the driver can commit a version."""
-        self.phase, self.statistics.ended = Phase.WAIT, now
-        self.reschedule()
-
-    def start_file(self, file: DataFile, now: float) -> None:
-        """Begin a follow run's next file: evaluate the current weights on it, before training on it."""
-        self.step.file = file
-        self._evaluate("test", now)
-
-    def _train_on_file(self, now: float) -> None:
-        assert self.statistics.ended is not None
-        self.statistics.exclude_time(self.statistics.ended, now)
-        self.statistics.ended = None
-        self._continue_training(now)
-
-    # Evaluation
-
-    def _evaluate(self, split: Split, now: float) -> None:
-        """Start an evaluation pass over a split."""
-        validating = split == "validation"
-        self.phase = Phase.VALIDATE if validating else Phase.EVALUATE
-        examples = self.spec.validation_examples if validating else self.spec.test_examples
-        if self.step.file is not None:
-            examples = self.step.file.examples
-        # The driver fetches the statistics of a test by range, so those ranges stay apart.
-        merged = self._examples_at_once(examples) if validating else 0
-        self.evaluations.start(split, examples, merged, now)
-        self.reschedule()
-
-    def _examples_at_once(self, examples: int) -> int:
-        """Return how many of a validation's examples may be merged into its first task.
-
-        A lone worker gets as many as it trains on between two reports. With sparse tables it gets none,
-        because it would have to pull the rows of all of them at once.
-        """
-        speed = self.workers.enabled[0].speed if self.workers.enabled_count == 1 else None
-        if speed is None or not speed.example or self.spec.table.rows:
-            return 0
-        return int(min(report_interval(1) / speed.example, examples))
-
-    def range_evaluated(self, worker: Worker, number: int, sums: MetricSums, now: float) -> None:
-        """Record the result of evaluation assignment `number`, and end the pass if it is complete."""
-        if not self.evaluations.record(worker, number, sums):
-            return
-        self.revision += 1
-        evaluation = self.evaluations.current
-        assert evaluation is not None
-        if evaluation.remaining or (self.finished and self.spec.follows):
-            return
-        total, epochs = evaluation.total(), self.statistics.epochs_done
-        if not math.isfinite(total.loss) and self.follow is not None:
-            self.fail(Diverged(f"the model's loss on it is {total.loss}"), now)
-        elif not math.isfinite(total.loss):
-            what = f"the {evaluation.split} loss after epoch {epochs} is {total.loss}"
-            pretraining = 0 < epochs <= self.spec.pretraining_epochs
-            rate = learning_rate_setting(self.spec, pretraining=pretraining)
-            error = f"training diverged: {what}: lower {rate}"
-            self.fail(Diverged(error), now)
-        elif evaluation.split == "validation":
-            self._record_validation(evaluation.number, total, now)
-        else:
-            self.statistics.test = total
-            if self.stop_reason is not None:
-                self.finish("stopped", now)
-            elif self.follow is not None:
-                self._train_on_file(now)
-            else:
-                self._complete(now)
-
-    def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
-        """Record a validation; if it is the best so far, wait for the driver to save the model."""
-        if (error := self.early_stopping.missing_metric(total)) is not None:
-            self.fail(UserError(error), now)
-            return
-        epochs = self.statistics.epochs_done
-        self.statistics.count_validation(total)
-        reason = self.early_stopping.record(epochs, self.statistics.steps, total)
-        is_best = self.early_stopping.is_best
-        self.journal.record_validation(
-            epochs, self.statistics.steps, total.means(), now, best=is_best
-        )
-        if reason is not None and not self._is_complete and not self.solver_ended:
-            self.early_stopping.reason = reason
-        if self.early_stopping.is_best:
-            self.evaluations.pending_best, self.evaluations.pending_since = pass_id, now
-        else:
-            self.end_validation(now)
-
-    def best_model_saved(self, pass_id: int, now: float) -> None:
-        """Resume training after the driver saved the weights of validation pass `pass_id`."""
-        if self.phase is Phase.VALIDATE and self.evaluations.pending_best == pass_id:
-            self.end_validation(now)
-
-    def end_validation(self, now: float) -> None:
-        """Resume training, and exclude the validation's duration from the training time."""
-        self.evaluations.pending_best = self.evaluations.current = None
-        self.statistics.exclude_time(self.evaluations.started_at, now)
-        self._continue_training(now)
-
-    # Termination
 
     def finish(self, status: str, now: float) -> None:
         """End the run with ``status``, unless it has already ended."""
@@ -503,10 +183,9 @@ class Run:
             return
         if self.statistics.started is not None and self.statistics.ended is None:
             self.statistics.ended = now
-        self.phase, self.status = Phase.FINISHED, status
+        self.phase = Phase.FINISHED
+        self.status = status
         self.journal.record_phase(self.phase, f"run {status}", now)
-        for worker in self.workers.active.values():
-            self.ranges.release(worker)
         self.reschedule()
 
     def fail(self, error: ParamserverError, now: float) -> None:
@@ -518,125 +197,40 @@ class Run:
             self.finish("failed", now)
 
     def stop(self, reason: str, now: float) -> None:
-        """Stop the run gracefully: assign no new work and let work in progress finish."""
+        """Ask the run to stop gracefully. It ends at once if no worker is training."""
         if self.finished or self.stop_reason is not None:
             return
         self.stop_reason = reason
         self.revision += 1
-        # An unfinished file is learned again from its start, so its steps are not worth waiting for.
-        if (
-            self.phase is Phase.INITIALIZE
-            or self.follow is not None
-            or not self.workers.enabled_count
-        ):
+        if self.phase is Phase.INITIALIZE or not self.workers.enabled_count:
             self.finish("stopped", now)
-        self._end_if_drained(now)
 
     # Checkpoints
 
+    @abstractmethod
     def progress(self, now: float) -> dict[str, Any]:
-        """Return the part of the run's state that a checkpoint saves, as JSON-compatible values.
+        """Return the part of the run's state that a checkpoint saves, as JSON-compatible values."""
 
-        `SavedProgress` defines the format.
-        """
-        stopping = self.early_stopping
-        # Until the best model is saved, a resumed run must repeat the validation that found it.
-        history = stopping.history if self.evaluations.pending_best is None else stopping.previous
-        totals = SavedTotals.of(self.statistics)
-        if self.spec.diloco is not None:  # as if all workers were lost now
-            held = [one for worker in self.workers.active.values() for one in worker.training]
-            totals.repeated_examples += sum(len(one.remaining) for one in held)
+    def _save_shared(self, now: float) -> SavedProgress:
+        """Return the part of `progress` that every kind of run saves."""
         return SavedProgress(
-            **vars(totals),
-            consistency=self.spec.table.consistency,
-            examples_per_epoch=self.spec.examples,
-            total_epochs=self.spec.epochs,
-            batch_size=self.batch_size,
-            learning_rate=self.step.learning_rate,
+            **vars(SavedTotals.of(self.statistics)),
             disabled=sorted(self.workers.disabled),
-            microbatches=self.step.microbatches,
-            step=self.step.number,
-            epoch=self.step.epoch,
-            position=self.step.position,
-            epoch_sums=SavedSums.of(self.step.epoch_sums),
-            queue=SavedQueue.of(self.ranges.checkpoint_queue(self.workers.active.values())),
-            early_stopping=SavedValidations.of(history),
-            solver_ended=self.solver_ended,
+            microbatches=self.microbatches,
             seconds=self.seconds(now),
             kinds=sorted(self.kinds),
-            follow=SavedFollow.of(self.follow) if self.follow is not None else None,
-        ).to_dict()
+        )
 
-    def restore(self, state: Mapping[str, object], updates: int, now: float) -> None:
-        """Resume a new attempt from a checkpoint.
-
-        Args:
-            state: Untrusted output of `progress`.
-            updates: Number of updates in the restored weights. In SSP and ASP they may include
-                pushes that `state` does not count; those examples are trained again and counted as
-                repeated.
-            now: Current time in seconds.
-
-        Raises:
-            BadCheckpoint: The state is corrupt, or belongs to a different run.
-        """
-        saved = SavedProgress.from_dict(state, self.spec)
-        statistics, step, stopping = self.statistics, self.step, self.early_stopping
-        vars(statistics).update(vars(saved.restore_totals()))
-        step.number = step.committed = step.first = saved.step
-        step.epoch, step.position = saved.epoch, saved.position
-        step.epoch_sums, self.ranges.queue = saved.epoch_sums.restore(), saved.queue.restore()
-        self.batch_size = saved.batch_size
+    def _restore_shared(self, saved: SavedProgress, now: float) -> None:
+        """Continue the statistics and the training clock, and disable the same workers as before."""
+        vars(self.statistics).update(vars(saved.restore_totals()))
         self.kinds.update(saved.kinds)
-        stopping.history = stopping.previous = saved.early_stopping.restore()
-        if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
-            stopping.reason, self.solver_ended = stopping.check_patience(), saved.solver_ended
-        counts_pushes = not self.in_bsp and self.spec.diloco is None
-        uncounted = (updates - saved.steps) * self.stride if counts_pushes else 0
-        statistics.repeated_examples = max(saved.repeated_examples, uncounted)
-        if self.spec.resumed:  # the user may change the batch size between attempts
-            self.batch_size = self.spec.batch_size
-        if self.spec.elastic_microbatches:
-            step.microbatches = min(saved.microbatches, self.batch_size, MAX_TABLE_MICROBATCHES)
-        statistics.start(now, elapsed=saved.seconds)
+        self.statistics.start(now, elapsed=saved.seconds)
         for worker in self.workers.active.values():
             worker.seconds_at_join = saved.seconds  # its throughput excludes earlier attempts
         self.journal.record_phase(Phase.TRAIN, f"training resumed after {saved.seconds:.0f} s", now)
-        if saved.learning_rate is not None:
-            self.set_learning_rate(saved.learning_rate, now)
         for name in saved.disabled:
             self.workers.disable(name, now)
-        stopping.check_time_limit(statistics.seconds(now))
-        unvalidated = saved.epochs_done > stopping.validated_epochs
-        is_due = (unvalidated and self._should_validate) or self._should_validate_start
-        self.follow = saved.follow.restore() if saved.follow is not None else None
-        if self.follow is not None:
-            self._wait_for_file(now)
-        elif is_due and not self.spec.uses_solver:
-            self._evaluate("validation", now)
-        else:
-            self._continue_training(now)
-
-    def request_snapshot(self, ahead: int) -> int:
-        """Choose the BSP step at which the scheduler's state is captured for a checkpoint.
-
-        The returned step is at least `ahead` steps from now. It is never before the first unassigned
-        step, because the shards may already have passed an assigned one.
-        """
-        self.snapshot, self.snapshot_step = None, max(self.step.number + ahead, self.step.horizon)
-        return self.snapshot_step
-
-    def snapshot_at(self, step: int) -> SnapshotAt | None:
-        """Return the reply to a driver that waits for the scheduler's state at `step`, to save it.
-
-        The result is None if the run has not reached that step yet, so that the driver must keep
-        waiting.
-        """
-        if self.snapshot is not None and self.snapshot["step"] == step:
-            return SnapshotAt(step=step, state=self.snapshot)
-        if self.halted or self.step.number >= step:  # a later request may have replaced this one
-            return SnapshotAt(step=step, state=None, unavailable=True)
-        return None
 
     # Eviction
 
@@ -651,45 +245,16 @@ class Run:
     ) -> None:
         """Remove a failed or departing worker from the run.
 
-        Its range of examples is reassigned only after `confirm_eviction`, once the shards reject its
-        pushes. The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
+        The worker may rejoin as a new incarnation, unless `ban` tells it to exit.
         """
         worker = self.workers.remove(peer, Eviction(cause, reason), now, ban=ban)
         if worker is None:
             return
         self.reschedule()
         self.instructions.append(EvictWorker(peer, self.workers.eviction_error(peer)))
-        self.idle.pop(peer, None)
-        self.ranges.bound.waiting.pop(peer, None)
-        if self.spec.diloco is not None and cause != "left":
-            # Some fragments may have carried any of these examples, even since its last report.
-            self.statistics.repeated_examples += sum(len(x.remaining) for x in worker.training)
-        self.ranges.withhold(worker)
-        self.step.reclaim(worker, self.workers)
-        if self.initializer == peer:
-            self.initializer = None
+        self._after_eviction(worker, cause, now)
+
+    def _after_eviction(self, worker: Worker, cause: EvictionCause, now: float) -> None:
+        """End a stopping run that has lost its last worker."""
         if self.stop_reason is not None and not self.workers.enabled_count:
             self.finish("stopped", now)
-        elif self.in_bsp:
-            self.advance_steps(now)  # steps may have been waiting for its metrics
-        elif self.stopped_because is not None:
-            self._end_if_drained(now)
-
-    def confirm_eviction(self, peer: PeerId, highest: int) -> None:
-        """Requeue an evicted worker's assignment, now that every primary has fenced off the worker.
-
-        Args:
-            peer: The evicted worker.
-            highest: Highest push sequence number that any primary accepted from it, or -1. If that
-                push was never reported, its minibatch is trained again and counted as repeated.
-        """
-        if peer not in self.ranges.withheld:
-            return
-        assignment, pushes = self.ranges.withheld.pop(peer)
-        if assignment.evaluate:
-            self.evaluations.requeue(assignment)
-        else:
-            if highest >= pushes and self.spec.diloco is None:
-                self.statistics.repeated_examples += min(self.stride, len(assignment.remaining))
-            self.ranges.requeue(assignment)
-        self.reschedule()

@@ -16,8 +16,8 @@ from paramserver.config import RunSpec
 from paramserver.errors import BadMessage, InvalidDocument
 from paramserver.rpc import decode, encode
 from paramserver.scheduler.machine.events import Event
-from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import Instruction
+from paramserver.scheduler.machine.kinds import machine_for
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.state.serialization import dumps, loads
 
@@ -87,7 +87,8 @@ class ReplicatedRun:
         self, spec: RunSpec, position: Position, now: float, wake_sender: Callable[[], None]
     ) -> None:
         self.spec = spec
-        self.run = Run(spec, 0.0)
+        self.machine = machine_for(spec)
+        self.run: Run = self.machine.new_run(spec, 0.0)
         self.replica = Replica[LogEntry](position)
         self._wake_sender = wake_sender
         self._start_time = now
@@ -124,7 +125,7 @@ class ReplicatedRun:
         command = LogEntry(self.replica.last_index + 1, self.time(now), event)
         self.replica.append(command)
         self._uncommitted.append(
-            CommandOutput(command.number, handle(self.run, command.event, command.at))
+            CommandOutput(command.number, self.machine.handle(self.run, command.event, command.at))
         )
         if self.replica.position.successor is not None:
             self._wake_sender()
@@ -158,7 +159,7 @@ class ReplicatedRun:
         run = self.run
         if batch.prev_index is None:
             try:
-                run = loads(Run, snapshot, self.spec)
+                run = loads(type(run), snapshot, self.spec)
             except InvalidDocument as error:
                 raise BadMessage(f"invalid snapshot of run {self.spec.name}: {error}") from error
         new = self.replica.receive(batch)
@@ -167,7 +168,7 @@ class ReplicatedRun:
         for command in new or ():
             # The primary hit and logged the same exception, and was left in the same state.
             with suppress(Exception):
-                handle(self.run, command.event, command.at)
+                self.machine.handle(self.run, command.event, command.at)
         batch_seq = self.replica.request_ack()
         self._wake_sender()
         return batch_seq

@@ -31,7 +31,7 @@ class Evictions:
     For example, w1 holds examples 0 to 640, has reported those up to 256, and freezes. The scheduler
     evicts w1 and withholds examples 256 to 640. Shard A confirms the fence but shard B does not
     respond, so the range stays withheld and this class tries again. Once B or its successor has
-    confirmed, `Run.confirm_eviction` requeues the range for w2. When w1 wakes up, both shards reject
+    confirmed, `confirm_eviction` requeues the range for w2. When w1 wakes up, both shards reject
     its pushes. Only a push that a shard accepted before the fence can be applied twice. The
     confirmations reveal that push, and the run counts its examples as repeated.
 
@@ -61,9 +61,9 @@ class Evictions:
         """Tell the shards to reject the pushes of each evicted worker, until cancelled."""
         while True:
             self._wakeup.clear()
-            for peer in list(self.replicated.run.ranges.withheld):
+            for peer in list(self.replicated.run.unfenced):
                 await self._evict(peer)
-            timeout = self.retry_interval if self.replicated.run.ranges.withheld else None
+            timeout = self.retry_interval if self.replicated.run.unfenced else None
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
                     await self._wakeup.wait()

@@ -23,7 +23,6 @@ from paramserver.base import (
 )
 from paramserver.cluster import MapView, Member, has_exited
 from paramserver.cluster.messages import Probe
-from paramserver.config import Phase
 from paramserver.errors import Evicted, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import (
     ConnectionPool,
@@ -43,6 +42,7 @@ from paramserver.scheduler.machine.events import (
     Disconnected,
     EvalStatsReceived,
     Event,
+    Query,
     RequestExpired,
     Stalled,
     Suspected,
@@ -54,6 +54,7 @@ from paramserver.scheduler.machine.instructions import (
     EvictWorker,
     Instruction,
     PermitPull,
+    QueryResult,
     Reject,
     Respond,
     SnapshotDue,
@@ -61,14 +62,12 @@ from paramserver.scheduler.machine.instructions import (
 )
 from paramserver.scheduler.machine.report import build_directive, describe
 from paramserver.scheduler.machine.run import Run
-from paramserver.scheduler.machine.script.membership import plan_state
 from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,
     AwaitPlan,
     AwaitSnapshot,
     AwaitStep,
-    EvalStatsChunk,
     FetchEvalStats,
     Heartbeat,
     Leave,
@@ -76,8 +75,6 @@ from paramserver.scheduler.messages import (
     Report,
     RequestPull,
     RunStatus,
-    SnapshotAt,
-    StepLoss,
     WatchRun,
     Work,
 )
@@ -101,8 +98,6 @@ delay starts short so that a short run shows its progress too.
 """
 MAX_DRIVER_DELAY = 1.0
 """Seconds for which BSP training waits for a driver that would otherwise miss the ends of epochs."""
-MAX_CHUNK_BYTES = 1 << 19
-"""Maximum bytes of evaluation statistics in one reply."""
 
 
 class SchedulerService:
@@ -449,19 +444,22 @@ class SchedulerService:
         self._check_worker(request)
         return self._submit(request.message)
 
-    @handles(AwaitPlan)
-    async def _await_plan(self, request: Request[AwaitPlan]) -> Response:
-        query = request.message
-        self._check_worker(request)
-        peer = PeerId(query.worker, query.incarnation)
+    def _query(self, query: Query) -> QueryResult:
+        return self._replicated.machine.query(self.run, query)
+
+    async def _await_result(self, query: Query, changes: Notifier) -> Response:
+        """Respond to a long poll once its result is ready, or else when the poll ends."""
         try:
-            await self._status_changes.until(
-                lambda: plan_state(self.run, peer).key != query.known, self._max_wait
-            )
+            await changes.until(lambda: self._query(query).is_ready, self._max_wait)
         except Evicted:
             await self._once_committed(Ack())
             raise
-        return await self._once_committed(plan_state(self.run, peer))
+        return await self._once_committed(self._query(query).message)
+
+    @handles(AwaitPlan)
+    async def _await_plan(self, request: Request[AwaitPlan]) -> Response:
+        self._check_worker(request)
+        return await self._await_result(request.message, self._status_changes)
 
     @handles(WatchRun)
     async def _watch_run(self, request: Request[WatchRun]) -> Response:
@@ -503,12 +501,8 @@ class SchedulerService:
 
     def _needs_driver(self) -> bool:
         """Return True if the run waits for its driver, or has more than mere progress to tell it."""
-        run = self.run
         return (
-            run.phase in (Phase.WAIT, Phase.FINISHED)
-            or run.evaluations.pending_best is not None
-            or self._news() != self._directed_news
-            or self._driver_lags()
+            self.run.waits_for_driver or self._news() != self._directed_news or self._driver_lags()
         )
 
     def _news(self) -> tuple[int, int]:
@@ -529,29 +523,15 @@ class SchedulerService:
 
     @handles(AwaitSnapshot)
     async def _await_snapshot(self, request: Request[AwaitSnapshot]) -> Response:
-        step = request.message.step
-        await self._snapshots.until(lambda: self.run.snapshot_at(step) is not None, self._max_wait)
-        snapshot = self.run.snapshot_at(step) or SnapshotAt(step=step, state=None)
-        return await self._once_committed(snapshot)
+        return await self._await_result(request.message, self._snapshots)
 
     @handles(AwaitStep)
     async def _await_step(self, request: Request[AwaitStep]) -> Response:
-        step = request.message.step
-        await self._status_changes.until(
-            lambda: self.run.finished or self.run.step.number > step, self._max_wait
-        )
-        finished = self.run.finished
-        examples, loss = self.run.step.loss_of(step) or (0 if finished else None, 0.0)
-        stopping = finished or self.run.stopped_because is not None
-        return await self._once_committed(StepLoss(examples, loss, stopping))
+        return await self._await_result(request.message, self._status_changes)
 
     @handles(FetchEvalStats)
     def _fetch_eval_stats(self, request: Request[FetchEvalStats]) -> Response:
-        query = request.message
-        current = self.run.evaluations.current
-        result = current.stats.get(query.start, b"") if current is not None else b""
-        chunk = result[max(query.offset, 0) :][:MAX_CHUNK_BYTES]
-        return Response(EvalStatsChunk(size=len(result), chunk=chunk))
+        return Response(self._query(request.message).message)
 
     def _control(self, request: Request[ControlRequest]) -> HandlerResult:
         return self._submit(request.message)

@@ -5,25 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from typing_extensions import TypedDict
-
 from paramserver.base import Count, pluralize
-from paramserver.scheduler.advice import clipping_advice, learning_rate_setting
+from paramserver.config import TableRunSpec
 from paramserver.scheduler.run_document import EpochEnd, Validation
-from paramserver.scheduler.state.records import MetricSums, NamedMetrics
+from paramserver.scheduler.state.records import BoundedValidation, MetricSums
 from paramserver.scheduler.state.serialization import Spec
-from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.state.statistics import TableStatistics
 
 DIVERGENCE_FACTOR = 10.0
 """A training loss has exploded if it exceeds the untrained model's loss by this factor."""
-
-
-class BoundedValidation(TypedDict):
-    """A `Validation` with the limits that are enforced when it is read from disk or a peer."""
-
-    epoch: Count
-    steps: Count
-    metrics: NamedMetrics
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +36,7 @@ class EarlyStopping:
         reason: Why training stops early; None while it continues.
     """
 
-    spec: Spec = field(repr=False)
+    spec: Spec[TableRunSpec] = field(repr=False)
     history: ValidationHistory = field(default_factory=ValidationHistory)
     previous: ValidationHistory = field(default_factory=ValidationHistory)
     reason: str | None = None
@@ -133,7 +123,7 @@ def exploded_since_pretraining(
 
 
 def divergence(
-    statistics: Statistics, epochs: Iterable[EpochEnd], untrained: float | None, *, final: bool
+    statistics: TableStatistics, epochs: Iterable[EpochEnd], untrained: float | None, *, final: bool
 ) -> str | None:
     """Return an error message if the run has diverged, else None. Call this after each epoch.
 
@@ -161,6 +151,6 @@ def divergence(
     if exploded_since_pretraining(ends, untrained):
         return f"{what}, as it was right after pretraining: lower pretrain.learning_rate"
     return (
-        f"{what}: lower {learning_rate_setting(statistics.spec)} (it is "
-        f"{statistics.learning_rate:g} now), or {clipping_advice(statistics.spec)}"
+        f"{what}: lower train.learning_rate (it is "
+        f"{statistics.learning_rate:g} now), or set train.clip_norm"
     )

@@ -8,7 +8,8 @@ from typing import Annotated
 from pydantic import Field
 
 from paramserver.base import Count
-from paramserver.scheduler.run_document import FileScore
+from paramserver.scheduler.messages import DataFile
+from paramserver.scheduler.run_document import FileScore, FollowDocument
 
 MAX_SCORES = 100
 
@@ -35,3 +36,15 @@ class FollowState:
     quarantined: Count = 0
     last_quarantined: str | None = None
     error: str | None = None
+
+    def dump(self, file: DataFile | None) -> FollowDocument:
+        """Return the status of the run while it learns `file`, or waits for one."""
+        return {
+            "version": self.version,
+            "files": self.files,
+            "file": file.name if file is not None else None,
+            "scores": list(self.scores),
+            "quarantined": self.quarantined,
+            "last_quarantined": self.last_quarantined,
+            "error": self.error,
+        }

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from pydantic import Field, PlainSerializer
+from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span
 from paramserver.config import MAX_METRICS, MetricName
@@ -79,6 +80,14 @@ class MetricSums:
         """Return the mean loss and the means of other finite metrics; empty if the weight is 0."""
         totals = _finite(self.by_name) if self.divisor else {}
         return {name: total / self.divisor for name, total in totals.items()}
+
+
+class BoundedValidation(TypedDict):
+    """A `Validation` with the limits that are enforced when it is read from disk or a peer."""
+
+    epoch: Count
+    steps: Count
+    metrics: NamedMetrics
 
 
 MAX_POINTS = 128

@@ -32,9 +32,8 @@ Peer = Annotated[
 ]
 """A `PeerId` that is stored as a string, so that it can be the key of a JSON object."""
 
-Spec = Annotated[
-    RunSpec, PlainSerializer(lambda _: None), PlainValidator(lambda _, info: info.context)
-]
+S = TypeVar("S", bound=RunSpec)
+Spec = Annotated[S, PlainSerializer(lambda _: None), PlainValidator(lambda _, info: info.context)]
 """A reference to the run's spec. It is not stored: `loads` fills in the reader's own spec."""
 
 _adapter: Callable[[type], TypeAdapter[Any]] = functools.cache(TypeAdapter)  # built on first use

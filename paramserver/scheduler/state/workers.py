@@ -12,13 +12,14 @@ from paramserver.base import (
     PeerId,
     stable_name,
 )
+from paramserver.config import RunSpec
 from paramserver.errors import Banned, Evicted, ModelTooLarge, NoContact, NoWorkers, UserError
-from paramserver.scheduler.advice import learning_rate_setting, worker_command
+from paramserver.scheduler.advice import learning_rate_key
 from paramserver.scheduler.run_document import EvictionCause
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer, Spec
-from paramserver.scheduler.state.statistics import Statistics
+from paramserver.scheduler.state.statistics import TableStatistics
 
 DIVERGENCE_WINDOW = 100
 """The run has diverged if two workers report non-finite results within this many steps."""
@@ -74,6 +75,7 @@ class Workers:
         spec: The run's spec.
         journal: User-visible log of joins, evictions and other events of the run.
         empty_since: Time at which the run started or last lost its only enabled worker.
+        command: The command with which a user starts a worker for the run.
         active: Active workers, in join order.
         preparing: Workers that are compiling kernels or loading data, by name.
         last_preparing: Time of the latest heartbeat of any preparing worker.
@@ -86,9 +88,10 @@ class Workers:
         disabled: Names of the workers that get no work. They stay active, and may rejoin.
     """
 
-    spec: Spec = field(repr=False)
+    spec: Spec[RunSpec] = field(repr=False)
     journal: Journal
     empty_since: float
+    command: str
     active: dict[Peer, Worker] = field(default_factory=dict)
     preparing: dict[str, Preparation] = field(default_factory=dict)
     last_preparing: float = 0.0
@@ -261,7 +264,7 @@ class Workers:
         """The advice that tells a user how to get an enabled worker for this run."""
         if self.active:
             return f"run `paramserver runs set workers.{next(iter(self.active)).name}.enabled=true`"
-        return f"start one with `{worker_command(self.spec)}`"
+        return f"start one with `{self.command}`"
 
     @property
     def _join_deadline(self) -> float:
@@ -303,7 +306,7 @@ class Workers:
         return UserError(text)
 
     def record_non_finite(
-        self, worker: Worker, reason: str, statistics: Statistics, now: float
+        self, worker: Worker, reason: str, statistics: TableStatistics, now: float
     ) -> str | None:
         """Record a NaN or infinite result; return an error message if training has diverged.
 
@@ -311,7 +314,7 @@ class Workers:
         worker. A restart of the same worker does not count as another: its device may be faulty.
         """
         step = statistics.steps
-        rate = learning_rate_setting(self.spec, pretraining=statistics.pretrained is not None)
+        rate = learning_rate_key(pretraining=statistics.pretrained is not None)
         name, message = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
         others = [
             text

@@ -79,7 +79,9 @@ class Resume:
         """
         newer = self.checkpoint
         batch_size = self.batch_size or int(newer.run["batch_size"])
-        run = {**older.run, "learning_rate": newer.run["learning_rate"], "batch_size": batch_size}
+        run = {**older.run, "batch_size": batch_size}
+        if "learning_rate" in run:  # a script keeps its rate in its own state
+            run["learning_rate"] = newer.run["learning_rate"]
         return Resume(replace(older, run=run, home=newer.home), batch_size, self.overrides)
 
 

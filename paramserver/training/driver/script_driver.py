@@ -14,6 +14,7 @@ from paramserver.errors import (
     SlicesLost,
     TryAgain,
 )
+from paramserver.scheduler import microbatches_option
 from paramserver.scheduler.messages import (
     Outcome,
 )
@@ -101,4 +102,4 @@ class ScriptDriver(BaseDriver):
         super()._check_tenure()
 
     def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
-        return f"microbatches={current}", f"`microbatches={wanted}` or `--microbatches {wanted}`"
+        return f"microbatches={current}", microbatches_option(wanted)

@@ -6,7 +6,7 @@ Two orderings keep the guarantees of a loop without overlap:
 - The pull for n + 1 starts after push n - 1 was applied. Weights therefore lack only the last of the
   worker's own pushes, and the overlap adds no staleness.
 - Push n starts after the scheduler acknowledged the report of n - 1. So at most one push is ever
-  unreported, which `paramserver.scheduler.machine.run.Run.confirm_eviction` relies on, and nothing is
+  unreported, which `TableRun.confirm_eviction` relies on, and nothing is
   pushed under an assignment that a report has ended.
 """
 

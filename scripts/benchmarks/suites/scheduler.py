@@ -13,9 +13,9 @@ from collections import Counter, deque
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import MAX_EPOCHS, TableRunSpec
 from paramserver.config.spec.table import TableSpec
-from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import Assign
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.kinds import TABLE_MACHINE
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     InitWeights,
     MicrobatchDone,
@@ -74,18 +74,18 @@ class SchedulerWorkload(Contender):
 
     async def measure(self) -> dict[str, float]:
         """Return the CPU seconds per report; each report completes work and requests more."""
-        run = Run(self._spec, 0.0)
+        run = TableRun(self._spec, 0.0)
         for report in self._setup_reports:
-            handle(run, report, 0.0)
+            TABLE_MACHINE.handle(run, report, 0.0)
         start = time.thread_time()
         for report in self._reports:
-            handle(run, report, 0.0)
+            TABLE_MACHINE.handle(run, report, 0.0)
         return {"seconds": (time.thread_time() - start) / self._count}
 
 
 def record_reports(spec: TableRunSpec, workers: int, count: int) -> list[Report]:
     """Simulate workers that join, initialize the weights and complete ``count`` work items."""
-    run, reports, steps = Run(spec, 0.0), list[Report](), Counter[PeerId]()
+    run, reports, steps = TableRun(spec, 0.0), list[Report](), Counter[PeerId]()
     busy = deque[tuple[PeerId, Work | None]](
         (PeerId(f"worker-{n}", 1), None) for n in range(workers)
     )
@@ -93,7 +93,7 @@ def record_reports(spec: TableRunSpec, workers: int, count: int) -> list[Report]
         peer, work = busy.popleft()
         reports.append(_report(peer, len(reports) + 1, work, steps[peer]))
         steps[peer] += isinstance(work, StepPlan)
-        for instruction in handle(run, reports[-1], 0.0):
+        for instruction in TABLE_MACHINE.handle(run, reports[-1], 0.0):
             if isinstance(instruction, Assign):
                 busy.append((instruction.worker, instruction.work))
     return reports

@@ -17,7 +17,7 @@ from paramserver.checkpoint.messages import StoragePath
 from paramserver.checkpoint.runs import checkpointer
 from paramserver.checkpoint.slices.files import FolderFiles
 from paramserver.errors import BadCheckpoint, StorageFailed
-from paramserver.scheduler import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.training.driver.table_saver import TableSaver
 from tests.harness.cluster import recipe_of, train
 
@@ -86,14 +86,14 @@ async def test_damaged_checkpoint_does_not_end_a_run_that_the_cluster_stands_by_
 async def test_checkpoint_of_the_same_step_is_repeated_only_for_a_new_setting(
     tmp_path: Path,
 ) -> None:
-    folders, progress = [], Run.progress
+    folders, progress = [], TableRun.progress
 
-    def with_rate(run: Run, now: float) -> dict[str, Any]:
+    def with_rate(run: TableRun, now: float) -> dict[str, Any]:
         return progress(run, now) | {"learning_rate": 0.5}
 
     async def checkpoint(saver: TableSaver, *_: object) -> None:
         for state in (progress, progress, with_rate):
-            with mock.patch.object(Run, "progress", state):
+            with mock.patch.object(TableRun, "progress", state):
                 folders.append((await saver.checkpoint())[0])
 
     with mock.patch.object(TableSaver, "save_final", checkpoint):

@@ -13,7 +13,7 @@ from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.options import LocalTraining
 from paramserver.base.spans import Span
 from paramserver.config.spec.table import optimizer_spec
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.training.task import LocalSteps
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of, train
@@ -86,12 +86,12 @@ async def test_operators_learning_rate_acts_like_the_recipes(
         assert result.status == "done"
         return found.tobytes()
 
-    def start_at_another_rate(run: Run, now: float) -> None:
+    def start_at_another_rate(run: TableRun, now: float) -> None:
         run.set_learning_rate(0.03, now)
         start(run, now)
 
-    expected, start = await weights("recipe", learning_rate=0.03), Run.start_training
-    monkeypatch.setattr(Run, "start_training", start_at_another_rate)
+    expected, start = await weights("recipe", learning_rate=0.03), TableRun.start_training
+    monkeypatch.setattr(TableRun, "start_training", start_at_another_rate)
     assert await weights("operator", learning_rate=[[0, 0.1], [2, 0.2]], warmup=3) == expected
 
 

@@ -1,1 +1,11 @@
-"""The state machine of a run whose workers execute a script."""
+"""The state machine of a run whose workers execute a script.
+
+Start reading at `paramserver.scheduler.machine.script.handlers.dispatch`.
+
+    handlers        applies one event to a run
+    run             the state
+    membership      the workers' reports, their admission and their eviction
+    succession      chooses the main worker, and its successor
+    review          adapts the microbatches to unequal workers
+    saved           what a checkpoint stores
+"""

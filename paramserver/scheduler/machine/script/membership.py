@@ -13,8 +13,8 @@ from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.errors import SlicesLost, UserError
 from paramserver.scheduler.dispatch.replicas import PATIENCE
-from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.machine.script import succession
+from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.messages import (
     PlanState,
     ReplicaPlan,
@@ -22,13 +22,12 @@ from paramserver.scheduler.messages import (
     ScriptRecord,
     SnapshotAt,
 )
-from paramserver.scheduler.state.early_stopping import ValidationHistory
 from paramserver.scheduler.state.records import MetricSums, Worker
 
 RESTARTING = "it starts its script again to become the main worker"
 
 
-def plan_state(run: Run, peer: PeerId) -> PlanState:
+def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
     """Return the reply to a script worker's `AwaitPlan`: the plan, and any request to save or stop.
 
     Raises:
@@ -50,7 +49,7 @@ def plan_state(run: Run, peer: PeerId) -> PlanState:
     )
 
 
-def record(run: Run, worker: Worker, progress: ReplicaProgress, now: float) -> None:
+def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float) -> None:
     """Update a script's run with the progress, metrics and outcome that a worker has reported."""
     group, statistics = run.replicas, run.statistics
     group.progress[worker.id] = progress._replace(records=[], published=None)
@@ -75,7 +74,7 @@ def record(run: Run, worker: Worker, progress: ReplicaProgress, now: float) -> N
     _record_outcome(run, worker.id, progress, now)
 
 
-def _record_outcome(run: Run, peer: PeerId, progress: ReplicaProgress, now: float) -> None:
+def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now: float) -> None:
     group = run.replicas
     assert group.plan is not None
     if progress.outcome == "left":
@@ -95,14 +94,14 @@ def _record_outcome(run: Run, peer: PeerId, progress: ReplicaProgress, now: floa
         run.finish(progress.outcome, now)
 
 
-def _apply(run: Run, one: ScriptRecord, now: float) -> None:
+def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
     """Count a record, unless the previous source has already reported it."""
     statistics, group = run.statistics, run.replicas
     run.revision += 1
     if one.kind == "epoch":
         if one.epoch > statistics.epochs_done:
             statistics.epochs_done, statistics.epoch_examples = one.epoch, statistics.examples
-            statistics.report_epoch(one.epoch, MetricSums(1, one.metrics), run.journal, now)
+            statistics.report_epoch(MetricSums(1, one.metrics), run.journal, now)
     elif one.step < statistics.steps:
         return
     elif one.kind == "step":
@@ -110,33 +109,32 @@ def _apply(run: Run, one: ScriptRecord, now: float) -> None:
         result = MetricSums(one.examples, sums) if "loss" in sums else MetricSums()
         statistics.steps, statistics.reported_rate = one.step, one.learning_rate
         statistics.count_steps(result, one.examples, now)
-        run.step.number = run.step.committed = statistics.steps
         group.examples = max(group.examples, one.examples)
         run.batch_size = group.examples or run.batch_size
     elif one.kind == "saved":
-        run.step.number = run.step.committed = statistics.steps = one.step
+        statistics.steps = one.step
         run.snapshot = run.progress(now)
     else:
-        last = run.early_stopping.history.last
+        last = statistics.last_validation
         if last is None or (last["steps"], last["metrics"]) != (one.step, one.metrics):
             epoch, metrics = statistics.epochs_done, dict(one.metrics)
             last = {"epoch": epoch, "steps": one.step, "metrics": metrics}
-            run.early_stopping.history = ValidationHistory(last=last)
+            statistics.last_validation = last
             statistics.count_validation(MetricSums(1, metrics))
             run.journal.record_validation(epoch, one.step, metrics, now, best=False)
 
 
-def snapshot(run: Run, step: int | None) -> SnapshotAt:
+def snapshot(run: ScriptRun, step: int | None) -> SnapshotAt:
     """Return the scheduler's state for the checkpoint that a script's worker has saved at ``step``.
 
     The reply is marked ``unavailable`` if the scheduler has kept no state for that step.
     """
-    if run.snapshot is not None and run.snapshot["step"] == step:
+    if run.snapshot is not None and run.snapshot["steps"] == step:
         return SnapshotAt(step, run.snapshot)
     return SnapshotAt(step, None, unavailable=True)
 
 
-def follow_workers(run: Run, now: float) -> None:
+def follow_workers(run: ScriptRun, now: float) -> None:
     """Update a script's plan after workers have joined or left.
 
     Call this after every event. If no worker with the script's state is left, the attempt ends.
@@ -156,7 +154,6 @@ def follow_workers(run: Run, now: float) -> None:
             run.revision += 1
         if group.admit():
             run.revision += 1
-        run.step.microbatches = group.plan.microbatches
     elif run.stop_reason is not None:
         run.finish("stopped", now)
     elif (error := workers.fatal_errors.get(oldest)) is not None:
@@ -168,7 +165,7 @@ def follow_workers(run: Run, now: float) -> None:
         _lose(run, f"no worker with the script's state is left ({oldest.name}: {reason})", now)
 
 
-def _evict_dependents(run: Run, plan: ReplicaPlan, now: float) -> None:
+def _evict_dependents(run: ScriptRun, plan: ReplicaPlan, now: float) -> None:
     """Evict the joiners and newcomers that cannot go on because an older member is gone."""
     active = run.workers.active
     # The replicas may still follow an earlier plan, whose source was the oldest member.
@@ -183,7 +180,7 @@ def _evict_dependents(run: Run, plan: ReplicaPlan, now: float) -> None:
             break
 
 
-def _found(run: Run, now: float) -> bool:
+def _found(run: ScriptRun, now: float) -> bool:
     """Start the attempt with one worker once enough have arrived; return True if it has started."""
     group, workers, spec = run.replicas, run.workers, run.spec
     arrived = [worker for peer, worker in workers.active.items() if peer in group.progress]
@@ -195,13 +192,13 @@ def _found(run: Run, now: float) -> bool:
         return False
     if (founder := _choose_founder(run, arrived, now)) is None:
         return False
-    group.found(founder.id, max(run.step.microbatches, spec.table.microbatches))
+    group.found(founder.id, run.first_microbatches)
     run.start_training(now)
     run.revision += 1
     return True
 
 
-def _choose_founder(run: Run, arrived: list[Worker], now: float) -> Worker | None:
+def _choose_founder(run: ScriptRun, arrived: list[Worker], now: float) -> Worker | None:
     """Return the attempt's first worker, or None to wait for one that is fit to be the main worker."""
     progress, spec = run.replicas.progress, run.spec
     able = [worker for worker in arrived if not progress[worker.id].skipped_setup]
@@ -219,17 +216,17 @@ def _choose_founder(run: Run, arrived: list[Worker], now: float) -> Worker | Non
     return min(preferred or able, key=lambda w: (w.is_doubtful, not progress[w.id].near_driver))
 
 
-def _evict_joiners(run: Run, reason: str, now: float) -> None:
+def _evict_joiners(run: ScriptRun, reason: str, now: float) -> None:
     for peer in run.replicas.joiners:
         run.evict(peer, reason, now)
 
 
-def _lose(run: Run, error: str, now: float) -> None:
+def _lose(run: ScriptRun, error: str, now: float) -> None:
     run.replicas.lost = True
     run.fail(SlicesLost(error), now)
 
 
-def tick(run: Run, now: float) -> None:
+def tick(run: ScriptRun, now: float) -> None:
     """Check the timeouts of a script's run.
 
     Call this periodically. It evicts dead or hung workers, and ends an overlong wait for a new main
@@ -241,7 +238,7 @@ def tick(run: Run, now: float) -> None:
         run.evict(peer, reason, now)
 
 
-def _waiting(run: Run, peers: Iterable[PeerId], now: float) -> list[ReplicaProgress]:
+def _waiting(run: ScriptRun, peers: Iterable[PeerId], now: float) -> list[ReplicaProgress]:
     """Return the reports of those replicas that are responsive, and have waited for a while."""
     workers = run.workers
     reports = {peer: run.replicas.progress[peer] for peer in peers}
@@ -254,7 +251,7 @@ def _waiting(run: Run, peers: Iterable[PeerId], now: float) -> list[ReplicaProgr
     ]
 
 
-def _dead(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
+def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
     """Yield the workers that have exited, or whose silence delays others, each with the reason."""
     group, spec = run.replicas, run.spec
     for peer, reason in run.workers.timed_out(now):
@@ -270,7 +267,7 @@ def _dead(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
             yield peer, reason
 
 
-def _hung(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
+def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
     """Mark the replicas for which others wait, and yield those that have taken too long."""
     group, spec = run.replicas, run.spec
     waiting = _waiting(run, group.starts, now)
@@ -295,7 +292,7 @@ def _hung(run: Run, now: float) -> Iterator[tuple[PeerId, str]]:
             yield peer, reason
 
 
-def _time_limit(run: Run, peer: PeerId) -> float:
+def _time_limit(run: ScriptRun, peer: PeerId) -> float:
     """Return the seconds for which a replica's current activity may keep the others waiting."""
     group, timeout = run.replicas, run.spec.recovery_timeout
     assert group.plan is not None

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from paramserver.base import PeerId
 from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.script.run import ScriptRun
 
 MAX_LOST_SUCCESSORS = 3
 """A run stops waiting for a new main worker once this many candidates in a row were lost before they
@@ -21,7 +21,7 @@ were confirmed.
 """
 
 
-def choose_main(run: Run, members: list[PeerId], now: float) -> PeerId | None:
+def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | None:
     """Return which of ``members`` is the main worker in the next plan, or None if none can be.
 
     A worker cannot take the role if it has skipped set-up code that only the main worker runs. The
@@ -45,7 +45,7 @@ def choose_main(run: Run, members: list[PeerId], now: float) -> PeerId | None:
     return None
 
 
-def _record_loss(run: Run, now: float) -> None:
+def _record_loss(run: ScriptRun, now: float) -> None:
     """Begin a vacancy, or continue one whose successor was lost before it was confirmed."""
     vacancy = run.replicas.vacancy
     if vacancy is None:
@@ -63,7 +63,7 @@ def _record_loss(run: Run, now: float) -> None:
         give_up(run, f"{vacancy.lost_successors} successors have failed", now)
 
 
-def review_vacancy(run: Run, now: float) -> None:
+def review_vacancy(run: ScriptRun, now: float) -> None:
     """Check the timeouts of a run that is waiting for a new main worker.
 
     Call this periodically. If no worker is starting up, one remaining worker is asked to restart its
@@ -89,7 +89,7 @@ def review_vacancy(run: Run, now: float) -> None:
         vacancy.since = now
 
 
-def give_up(run: Run, reason: str, now: float) -> None:
+def give_up(run: ScriptRun, reason: str, now: float) -> None:
     """Stop waiting for a new main worker, let the run continue without one, and warn the user.
 
     A worker that joins later can still become the main worker.

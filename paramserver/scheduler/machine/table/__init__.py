@@ -1,1 +1,12 @@
-"""The state machine of a run whose weights are in a table on the shards."""
+"""The state machine of a run whose weights are in a table on the shards.
+
+Start reading at `paramserver.scheduler.machine.table.handlers.dispatch`.
+
+    handlers        applies one event to a run
+    run             the state, and the transitions between its phases
+    assignment      chooses a worker's next task, and takes tasks away from stragglers
+    controls        an operator's changes: batch size, learning rate, disabled workers
+    follow          the files and versions of a follow run
+    review          adapts the microbatches to unequal workers, and says why a run is slow
+    saved           what a checkpoint stores
+"""

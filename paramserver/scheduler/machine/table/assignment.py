@@ -21,18 +21,18 @@ from collections.abc import Iterable
 from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.scheduler.machine.instructions import Assign, PermitPull
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Calibrate, Finished, InitWeights, StepProgress, Work
-from paramserver.scheduler.run_document import WorkerEventKind
 from paramserver.scheduler.state.records import Worker
 
-MIN_CALIBRATION_INTERVAL, MAX_CALIBRATION_INTERVAL = 1.0, 60.0
+MIN_CALIBRATION_INTERVAL = 1.0
+MAX_CALIBRATION_INTERVAL = 60.0
 """The first and the longest interval, in seconds, between two speed measurements of a BSP worker that
 has no microbatches. The interval doubles after each measurement.
 """
 
 
-def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
+def assign_tasks(run: TableRun, idle: Iterable[PeerId], now: float) -> None:
     """Assign a task to each of the `idle` workers for which one is available."""
     for peer in idle:
         worker = run.workers.active[peer]
@@ -45,9 +45,10 @@ def assign_tasks(run: Run, idle: Iterable[PeerId], now: float) -> None:
         run.instructions.append(Assign(peer, task))
 
 
-def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
+def permit_pull(run: TableRun, peer: PeerId, step: int, now: float) -> None:
     """Allow an SSP worker to pull the weights for `step`, and record how stale they may be."""
-    worker, bound = run.workers.active.get(peer), run.ranges.bound
+    worker = run.workers.active.get(peer)
+    bound = run.ranges.bound
     if worker is not None and worker.assigned_at is None and peer not in run.idle:
         worker.assigned_at = now
     min_step = step if bound.min_step is None else bound.min_step
@@ -55,7 +56,7 @@ def permit_pull(run: Run, peer: PeerId, step: int, now: float) -> None:
     run.instructions.append(PermitPull(peer, min_step, bound.chain_version))
 
 
-def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None:
+def record_completion(run: TableRun, worker: Worker, pushes: int, now: float) -> None:
     """Update a worker's speed estimates after it reported results covering `pushes` pushes.
 
     A straggler that finished within the task timeout becomes a regular worker again.
@@ -64,13 +65,14 @@ def record_completion(run: Run, worker: Worker, pushes: int, now: float) -> None
         elapsed = now - worker.assigned_at
         if worker.straggling is not None and elapsed <= _task_timeout(run):
             worker.straggling = None
-        run.workers.task_seconds[worker.id.name], worker.assigned_at = elapsed, now
+        run.workers.task_seconds[worker.id.name] = elapsed
+        worker.assigned_at = now
         if pushes:
             worker.push_seconds = elapsed / pushes
 
 
 def record_progress(
-    run: Run, worker: Worker, progress: StepProgress, now: float, *, computed: bool
+    run: TableRun, worker: Worker, progress: StepProgress, now: float, *, computed: bool
 ) -> None:
     """Record a BSP worker's position, and reassign its microbatches if it holds up the step.
 
@@ -85,8 +87,11 @@ def record_progress(
     if computed and not failing:
         record_completion(run, worker, 0, now)
     if progress.step > worker.step and not failing:
-        worker.stepped_at, worker.calibrations, worker.calibrate_at = now, 0, now
-    worker.step, worker.plan_done = progress.step, progress.plan
+        worker.stepped_at = now
+        worker.calibrations = 0
+        worker.calibrate_at = now
+    worker.step = progress.step
+    worker.plan_done = progress.plan
     if failing:
         worker.assigned_at = worker.stepped_at
     elif progress.remaining is None:
@@ -105,7 +110,7 @@ def postpone_calibration(worker: Worker, now: float) -> None:
     worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
 
 
-def reassign(run: Run, now: float) -> dict[PeerId, str]:
+def reassign(run: TableRun, now: float) -> dict[PeerId, str]:
     """Give the tasks of workers that are overdue to other workers, if any worker is idle.
 
     The result maps each worker that was newly found to be a straggler to the reason.
@@ -116,7 +121,8 @@ def reassign(run: Run, now: float) -> dict[PeerId, str]:
     waiting = (w for w in workers if w.assigned_at is None and not run.workers.is_disabled(w))
     if run.finished or not any(waiting):
         return {}
-    timeout, reasons = _task_timeout(run), {}
+    timeout = _task_timeout(run)
+    reasons = {}
     for worker in workers:
         elapsed = now - worker.assigned_at if worker.assigned_at is not None else 0.0
         error = worker.transient_error
@@ -130,35 +136,7 @@ def reassign(run: Run, now: float) -> dict[PeerId, str]:
     return reasons
 
 
-def stragglers(run: Run, now: float) -> dict[str, str]:
-    """Return the reason why each stalled worker makes no progress, by worker name.
-
-    This includes workers that have kept failing for longer than the run's timeout.
-    """
-    return {
-        peer.name: worker.straggling or worker.transient_error or ""
-        for peer, worker in run.workers.active.items()
-        if worker.straggling is not None
-        or (
-            worker.transient_error is not None
-            and worker.assigned_at is not None
-            and now - worker.assigned_at > run.spec.timeout
-        )
-    }
-
-
-def record_stragglers(run: Run, now: float) -> None:
-    """Add a journal event for each worker that started or stopped straggling since the last tick."""
-    reasons = stragglers(run, now)
-    for peer, worker in run.workers.active.items():
-        if worker.reported_straggling != (straggling := peer.name in reasons):
-            worker.reported_straggling = straggling
-            kind: WorkerEventKind = "straggling" if straggling else "recovered"
-            run.journal.record_worker(kind, peer.name, now, reasons.get(peer.name))
-            run.revision += 1
-
-
-def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
+def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
     workers = run.workers
     if run.phase is Phase.TRAIN:
         if run.in_bsp:
@@ -180,7 +158,7 @@ def _next_task(run: Run, worker: Worker, now: float) -> Work | None:
     return InitWeights(run.spec.seed)
 
 
-def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
+def _next_bsp_task(run: TableRun, worker: Worker, now: float) -> Work | None:
     """Return a BSP worker's next task, or None if it must wait.
 
     A worker that has microbatches assigned is told to compute them, unless it has already done so. Any
@@ -197,14 +175,14 @@ def _next_bsp_task(run: Run, worker: Worker, now: float) -> Work | None:
     return Calibrate(window._replace(start=0, stop=min(window.stride, run.step.examples)))
 
 
-def _task_timeout(run: Run) -> float:
+def _task_timeout(run: TableRun) -> float:
     """Return the seconds that a task may take before its worker counts as a straggler."""
     seconds = run.workers.task_seconds
     slowest = max((seconds.get(peer.name, 0.0) for peer in run.workers.eligible()), default=0.0)
     return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
 
 
-def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
+def _mark_straggler(run: TableRun, worker: Worker, reason: str, now: float) -> None:
     if run.phase is Phase.TRAIN and not run.in_bsp:
         run.evict(worker.id, reason, now)
         return
@@ -214,7 +192,7 @@ def _mark_straggler(run: Run, worker: Worker, reason: str, now: float) -> None:
     reclaim(run, worker)
 
 
-def reclaim(run: Run, worker: Worker) -> None:
+def reclaim(run: TableRun, worker: Worker) -> None:
     """Give a worker's microbatches and evaluation range to the other workers.
 
     The worker may still finish them. Whichever result arrives first is used.

@@ -10,12 +10,12 @@ from __future__ import annotations
 from paramserver.base import pluralize
 from paramserver.config import Phase
 from paramserver.errors import NotReady
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import FeedStatus, LearnFile, VersionDone
 from paramserver.scheduler.state.follow import MAX_SCORES, FollowState
 
 
-def learn_file(run: Run, request: LearnFile, now: float) -> None:
+def learn_file(run: TableRun, request: LearnFile, now: float) -> None:
     """Make a follow run score and then train on the file that its driver has named.
 
     A retried request is ignored, even if its file has been learned in the meantime.
@@ -25,13 +25,15 @@ def learn_file(run: Run, request: LearnFile, now: float) -> None:
         run.start_file(request.file, now)
 
 
-def record_status(run: Run, status: FeedStatus, now: float) -> None:
+def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
     """Update a follow run's status with its driver's report of versions, quarantines and errors.
 
     A new version is also added to the run's journal and to its list of scores.
     """
-    follow, version = _state(run, status.attempt), status.version
-    follow.quarantined, follow.last_quarantined = status.quarantined, status.last_quarantined
+    follow = _state(run, status.attempt)
+    version = status.version
+    follow.quarantined = status.quarantined
+    follow.last_quarantined = status.last_quarantined
     follow.error = status.error
     run.revision += 1
     if version is None or version.number <= (follow.version or 0):
@@ -61,7 +63,7 @@ def record_status(run: Run, status: FeedStatus, now: float) -> None:
     )
 
 
-def _state(run: Run, attempt: int) -> FollowState:
+def _state(run: TableRun, attempt: int) -> FollowState:
     if run.follow is None or attempt != run.spec.attempt:
         raise NotReady(f"attempt {attempt} of run {run.spec.name} is not following files")
     return run.follow

@@ -11,8 +11,8 @@ from paramserver.checkpoint.log import CheckpointLog
 from paramserver.checkpoint.manifest import Manifest, decode_manifest, encode_manifest
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.errors import BadCheckpoint, UnsupportedFormat
-from paramserver.scheduler.machine.progress import SavedProgress
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
+from paramserver.scheduler.machine.table.saved import SavedTableProgress
 from tests.harness.checkpoints import SIZE, SPEC, forged, prepare
 from tests.unit.paramserver.checkpoint.test_log import MemoryDirectory
 
@@ -130,12 +130,12 @@ def test_forged_manifest_is_rejected(manifest: Manifest, key: str, value: Any) -
 )
 def test_inconsistent_assignments_are_rejected(change: dict[str, Any]) -> None:
     spec = SPEC.model_copy(update={"table": SPEC.table.model_copy(update={"consistency": "asp"})})
-    state = Run(spec, 0.0).progress(0.0)
+    state = TableRun(spec, 0.0).progress(0.0)
     state["queue"]["requeued"] = [[0, {"start": 10, "stop": 20}]]
     state["queue"]["epochs"] = {"0": {"assigned": 20, "sums": {"examples": 10}}}
-    SavedProgress.from_dict(state, spec)
+    SavedTableProgress.from_dict(state, spec)
     with pytest.raises(BadCheckpoint, match="Value error"):
-        SavedProgress.from_dict({**state, "queue": {**state["queue"], **change}}, spec)
+        SavedTableProgress.from_dict({**state, "queue": {**state["queue"], **change}}, spec)
 
 
 @pytest.mark.parametrize(

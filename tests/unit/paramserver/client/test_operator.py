@@ -15,7 +15,7 @@ from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import CheckpointRequested, RequestCheckpoint, RunStatus
 from tests.harness.runs import spec
 from tests.harness.virtual_time import VirtualLoop, elapse, virtual_loop
@@ -34,7 +34,7 @@ def wait_for_checkpoint(after_an_hour: Callable[[MapView, Any], None], *progress
         },
         runs={"r": RunEntry(name="r", attempt=1, tables=("r/model",), chain=(0,), chain_version=1)},
     )
-    state = describe(Run(spec("bsp"), 0.0), 0.0)
+    state = describe(TableRun(spec("bsp"), 0.0), 0.0)
 
     class Scheduler:
         async def request(self, address: str, message: object, **_: object) -> object:

@@ -27,7 +27,7 @@ from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of, merge_bloc
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, TryAgain, UnknownVersion
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.shard.pinning import SliceSnapshot
 from paramserver.shard.rows import changes, scan
 from paramserver.shard.rows.partition import RowMemory, RowPartition, lacks_row
@@ -67,7 +67,7 @@ class Trainer:
         update.apply()
 
     async def _take(self, _: object) -> tuple[object, Snapshot]:
-        scheduler, step = Run(SPEC, 0.0), self.rows.n
+        scheduler, step = TableRun(SPEC, 0.0), self.rows.n
         scheduler.step.number = step
         primaries: Any = self
         return scheduler.progress(0.0), Snapshot(primaries, "id", step, [(step, step)])

@@ -23,9 +23,9 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status import metrics
 from paramserver.monitor.status.document import describe_cluster
 from paramserver.monitor.status.metrics import StatusCollector
-from paramserver.scheduler.machine.handlers import handle
+from paramserver.scheduler.machine.kinds import TABLE_MACHINE
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Report, StepProgress
 
 Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
@@ -52,7 +52,7 @@ def labeled(**labels: str) -> tuple[tuple[str, str], ...]:
 
 def run_document() -> dict[str, Any]:
     """Return a real run's document: one worker trained a step, and the other was evicted."""
-    run = Run(
+    run = TableRun(
         TableRunSpec(
             name="mnist",
             table=TableSpec(size=10, consistency="bsp", microbatches=2),
@@ -64,10 +64,14 @@ def run_document() -> dict[str, Any]:
     )
     one, two = PeerId("peer-0", 1), PeerId("peer-1", 1)
     for who in (one, two):
-        handle(run, Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0)
-    handle(run, Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0)
+        TABLE_MACHINE.handle(
+            run, Report("mnist", who.name, who.incarnation, "numpy", "", True, 1), 0.0
+        )
+    TABLE_MACHINE.handle(
+        run, Report("mnist", one.name, 1, "numpy", "", True, 2, initialized=True), 0.0
+    )
     run.evict(two, "left", 1.0)
-    handle(
+    TABLE_MACHINE.handle(
         run,
         Report(
             "mnist",

@@ -8,20 +8,20 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.machine.instructions import Respond
-from paramserver.scheduler.machine.progress import SavedProgress
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
+from paramserver.scheduler.machine.table.saved import SavedTableProgress
 from paramserver.scheduler.messages import Ack, Leave, StopRun, TrainRange
 from tests.harness.runs import A, B, apply_event, report, request_work, results_for, spec, start_run
 
 
-def reserve(run: Run, who: PeerId, **fields: Any) -> object:
+def reserve(run: TableRun, who: PeerId, **fields: Any) -> object:
     instructions = apply_event(run, report(who, reserve=True, **fields), 0.0)
     return next(one.message for one in instructions if isinstance(one, Respond))
 
 
-def started(**other: Any) -> tuple[Run, TrainRange, TrainRange]:
+def started(**other: Any) -> tuple[TableRun, TrainRange, TrainRange]:
     """Return a run in which `A` holds an assignment and a reservation."""
-    run = Run(spec("ssp", microbatches=1, **other), 0.0)
+    run = TableRun(spec("ssp", microbatches=1, **other), 0.0)
     start_run(run, A, B)
     first, second = request_work(run, A, 0.0), reserve(run, A)
     assert isinstance(first, TrainRange)
@@ -50,7 +50,7 @@ def test_reservation_of_a_worker_that_leaves_goes_to_another() -> None:
 
 def test_checkpoint_counts_a_reservation_as_unfinished() -> None:
     run, _, second = started()
-    queue = SavedProgress.from_dict(run.progress(0.0), run.spec).queue.restore()
+    queue = SavedTableProgress.from_dict(run.progress(0.0), run.spec).queue.restore()
     assert sum(len(span) for _, span in queue.requeued) == second.stop
 
 
@@ -74,7 +74,7 @@ def test_slowest_worker_catches_up_with_the_others_at_the_end_of_an_assignment(
     consistency: str,
 ) -> None:
     """Otherwise SSP would allow the others only one push for each of its pushes."""
-    run = Run(spec(consistency, microbatches=1), 0.0)
+    run = TableRun(spec(consistency, microbatches=1), 0.0)
     start_run(run, A, B)
     slow = request_work(run, A, 0.0)
     for _ in range(3):

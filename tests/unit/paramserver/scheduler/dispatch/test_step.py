@@ -16,7 +16,7 @@ from paramserver.monitor.events.progress import EventLines
 from paramserver.monitor.events.progress_lines import ProgressLines
 from paramserver.scheduler.dispatch.step import MAX_LOOKAHEAD
 from paramserver.scheduler.machine.report import RunSummary, describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     SetBatchSize,
     SolverStepDone,
@@ -45,13 +45,13 @@ FAST = Speed(example=0.001, step=1e-6)
 SOLVER = TableSpec(size=10, consistency="bsp", microbatches=4, combine="solver")
 
 
-def started(*who: PeerId, **fields: Any) -> Run:
-    run = Run(spec(**{"test_examples": 0, **fields}), 0.0)
+def started(*who: PeerId, **fields: Any) -> TableRun:
+    run = TableRun(spec(**{"test_examples": 0, **fields}), 0.0)
     start_run(run, *who)
     return run
 
 
-def train(run: Run, speed: Speed = FAST, *, rounds: int = 1, **speeds: Speed) -> None:
+def train(run: TableRun, speed: Speed = FAST, *, rounds: int = 1, **speeds: Speed) -> None:
     """Complete all assigned steps, `rounds` times; `speeds` has exceptions by worker name."""
     for _ in range(rounds):
         end = run.step.horizon
@@ -62,13 +62,13 @@ def train(run: Run, speed: Speed = FAST, *, rounds: int = 1, **speeds: Speed) ->
         assert run.step.number == end
 
 
-def join(run: Run, who: PeerId, speed: Speed = FAST) -> None:
+def join(run: TableRun, who: PeerId, speed: Speed = FAST) -> None:
     """Add a worker, and complete its calibration."""
     request_work(run, who, 0.0)
     apply_event(run, report(who, speed=speed), 0.0)
 
 
-def notices(run: Run) -> list[str]:
+def notices(run: TableRun) -> list[str]:
     """Return the lines about microbatches that the user sees."""
     lines = list[str]()
     EventStream(EventLines(lines.append))(describe(run, 0.0))
@@ -247,7 +247,7 @@ def test_epoch_without_any_metrics_is_counted_and_displayed(lost: set[int]) -> N
         RunSummary.model_validate(state)
         for stream in streams:
             stream(state)
-        Run(run.spec, 0.0).restore(run.progress(run.time), run.step.number, 0.0)
+        TableRun(run.spec, 0.0).restore(run.progress(run.time), run.step.number, 0.0)
     assert (run.status, run.statistics.examples) == ("done", 96)
     assert history.columns()["loss"] == [None if epoch in lost else 0.25 for epoch in range(3)]
     assert any(line.startswith("epoch 3/3") for line in lines)
@@ -325,7 +325,7 @@ def test_grown_microbatches_are_restored(change: dict[str, Any], restored: int) 
     join(run, B)
     join(run, C)
     train(run, rounds=2)
-    again = Run(run.spec.model_copy(update={"resumed": True, **change}), 0.0)
+    again = TableRun(run.spec.model_copy(update={"resumed": True, **change}), 0.0)
     again.restore(json.loads(json.dumps(run.progress(0.0))), run.step.number, 0.0)
     window = again.step.assignments[0].window
     assert (window.step, window.microbatches) == (run.step.number, restored)
@@ -355,7 +355,7 @@ def test_shares_of_two_and_one_are_whole_subtrees_if_the_slow_worker_joined_firs
 )
 def test_report_of_unassigned_work_is_rejected(fields: dict[str, Any]) -> None:
     run = started(A)
-    before = loads(Run, dumps(run), run.spec).step
+    before = loads(TableRun, dumps(run), run.spec).step
     with pytest.raises(BadMessage):
         apply_event(run, report(A, **{"progress": StepProgress(1, 1, None), **fields}), 0.0)
     assert run.step == before
@@ -367,7 +367,7 @@ def test_extreme_report_assigns_few_steps() -> None:
     apply_event(run, report(A, progress=progress, speed=Speed(1 << 40, 1 << 40, 5e-324)), 0.0)
     assert run.step.number == 0
     assert run.step.horizon <= 4
-    assert loads(Run, dumps(run), run.spec) == run
+    assert loads(TableRun, dumps(run), run.spec) == run
 
 
 def test_snapshot_request_cannot_close_unassigned_steps() -> None:
@@ -384,7 +384,7 @@ def test_replica_continues_from_open_windows() -> None:
     run.evict(B, "gone", 0.0)
     apply_event(run, report(A, **waits_at(plan_of(run, A), run.step.number + 1)), 0.0)
     assert run.step.results
-    again = loads(Run, dumps(run), run.spec)
+    again = loads(TableRun, dumps(run), run.spec)
     assert again == run
     assert plan_of(again, A) == plan_of(run, A)
     for each in (run, again):

@@ -10,8 +10,9 @@ from paramserver.base.identity import PeerId
 from paramserver.config.spec.table import Combine, TableSpec
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.instructions import Assign
-from paramserver.scheduler.machine.run import Run
-from paramserver.scheduler.machine.table.assignment import reassign, stragglers
+from paramserver.scheduler.machine.stragglers import stragglers
+from paramserver.scheduler.machine.table.assignment import reassign
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Calibrate,
     Evaluate,
@@ -39,20 +40,20 @@ from tests.harness.runs import (
 TIMEOUT = 10.0
 
 
-def complete_task(run: Run, who: PeerId, now: float) -> None:
+def complete_task(run: TableRun, who: PeerId, now: float) -> None:
     """Report a worker's current task as complete and request the next one."""
     apply_event(run, report(who, **results_for(request_work(run, who, now))), now)
     request_work(run, who, now)
 
 
-def microbatches_of(run: Run, who: PeerId) -> list[int]:
+def microbatches_of(run: TableRun, who: PeerId) -> list[int]:
     """Return a worker's microbatches in the first open step."""
     return microbatches_in(plan_of(run, who), run.step.number)
 
 
-def run_that_waits_for_b(pushed_at: float = 1.0) -> Run:
+def run_that_waits_for_b(pushed_at: float = 1.0) -> TableRun:
     """Return a BSP run in which A has pushed its part of step 0, and B has not."""
-    run = Run(spec(timeout=TIMEOUT), 0.0)
+    run = TableRun(spec(timeout=TIMEOUT), 0.0)
     start_run(run, A, B)
     for who in (A, B):
         request_work(run, who, 0.0)
@@ -60,7 +61,7 @@ def run_that_waits_for_b(pushed_at: float = 1.0) -> Run:
     return run
 
 
-def computes(run: Run, who: PeerId, remaining: float, now: float) -> None:
+def computes(run: TableRun, who: PeerId, remaining: float, now: float) -> None:
     """Report that a worker needs `remaining` more seconds for step 0."""
     progress = StepProgress(0, 0, plan_of(run, who).revision, remaining)
     apply_event(run, report(who, progress=progress), now)
@@ -81,7 +82,7 @@ def test_overdue_microbatches_are_reassigned_to_an_idle_worker() -> None:
 
 @pytest.mark.parametrize(("seconds", "pushes"), [(0.01, 12), (0.5, 2), (60.0, 1)])
 def test_assignment_size_follows_worker_speed(seconds: float, pushes: int) -> None:
-    run = Run(spec("asp", microbatches=1, examples=1600), 0.0)
+    run = TableRun(spec("asp", microbatches=1, examples=1600), 0.0)
     start_run(run, A)
     complete_task(run, A, seconds)
     work = request_work(run, A, seconds)
@@ -92,7 +93,7 @@ def test_assignment_size_follows_worker_speed(seconds: float, pushes: int) -> No
 @pytest.mark.parametrize("combine", ["solver", "update"])
 def test_late_joiner_is_measured_before_it_gets_work(combine: Combine) -> None:
     table = TableSpec(size=10, consistency="bsp", microbatches=4, combine=combine)
-    run = Run(spec(table=table), 0.0)
+    run = TableRun(spec(table=table), 0.0)
     start_run(run, A)
     calibration = request_work(run, B, 0.5)
     assert isinstance(calibration, Calibrate)
@@ -159,7 +160,7 @@ def test_straggler_is_calibrated_until_it_recovers() -> None:
 
 
 def test_calibrations_of_a_worker_that_is_left_out_back_off() -> None:
-    run = Run(spec(microbatches=1, timeout=1e6), 0.0)
+    run = TableRun(spec(microbatches=1, timeout=1e6), 0.0)
     start_run(run, A, B)
     assert isinstance(request_work(run, B, 0.0), Calibrate)
     times, due = [0], True
@@ -174,7 +175,7 @@ def test_calibrations_of_a_worker_that_is_left_out_back_off() -> None:
 
 
 def test_calibration_interval_starts_when_the_last_one_ended() -> None:
-    run = Run(spec(microbatches=1, timeout=1e6), 0.0)
+    run = TableRun(spec(microbatches=1, timeout=1e6), 0.0)
     start_run(run, A, B)
     assert isinstance(request_work(run, B, 0.0), Calibrate)
     events = [(report(B, wants_work=True, speed=Speed(1.0)), 5.0), (Tick(), 5.9), (Tick(), 6.0)]
@@ -183,7 +184,7 @@ def test_calibration_interval_starts_when_the_last_one_ended() -> None:
 
 
 def test_calibration_uses_a_full_microbatch() -> None:
-    run = Run(spec(examples=33, epochs=1), 0.0)
+    run = TableRun(spec(examples=33, epochs=1), 0.0)
     start_run(run, A)
     complete_task(run, A, 0.0)
     assert len(run.step.assignments[-1].window.microbatch(2, 0)) == 0
@@ -204,7 +205,7 @@ def test_straggler_reason_includes_its_transient_error() -> None:
 
 def test_no_stragglers_unless_a_worker_is_idle() -> None:
     for workers in ([A], [A, B]):
-        run = Run(spec(timeout=TIMEOUT), 0.0)
+        run = TableRun(spec(timeout=TIMEOUT), 0.0)
         start_run(run, *workers)
         for who in workers:
             request_work(run, who, 0.0)
@@ -218,7 +219,7 @@ def test_task_timeout_scales_with_task_duration() -> None:
 
 
 def test_stalled_weight_initialization_is_reassigned() -> None:
-    run = Run(spec(timeout=TIMEOUT), 0.0)
+    run = TableRun(spec(timeout=TIMEOUT), 0.0)
     apply_event(run, report(A), 0.0)
     apply_event(run, report(B), 0.0)
     assert request_work(run, A, 0.0) == InitWeights(0)
@@ -228,7 +229,7 @@ def test_stalled_weight_initialization_is_reassigned() -> None:
 
 
 def test_assignment_is_revoked_only_if_a_worker_is_idle() -> None:
-    run = Run(spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=32), 0.0)
+    run = TableRun(spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=32), 0.0)
     start_run(run, A, B)
     request_work(run, B, 0.0)
     request_work(run, A, 0.0)
@@ -245,7 +246,7 @@ def test_assignment_is_revoked_only_if_a_worker_is_idle() -> None:
 
 @pytest.mark.parametrize(("highest", "repeated"), [(-1, 16), (0, 16), (1, 32)])
 def test_each_abandoned_push_counts_as_repeated(highest: int, repeated: int) -> None:
-    run = Run(spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=32), 0.0)
+    run = TableRun(spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=32), 0.0)
     start_run(run, A, B)
     request_work(run, B, 0.0)
     # B's push 0 timed out, so B recomputes its minibatch; push 1 times out as well.
@@ -259,7 +260,7 @@ def test_each_abandoned_push_counts_as_repeated(highest: int, repeated: int) -> 
 
 
 def test_ssp_evicts_a_straggler_that_blocks_others() -> None:
-    run = Run(spec("ssp", microbatches=1, staleness=0, timeout=TIMEOUT, examples=1000), 0.0)
+    run = TableRun(spec("ssp", microbatches=1, staleness=0, timeout=TIMEOUT, examples=1000), 0.0)
     start_run(run, A, B)
     request_work(run, B, 0.0)
     complete_task(run, A, 1.0)
@@ -271,7 +272,7 @@ def test_ssp_evicts_a_straggler_that_blocks_others() -> None:
 
 
 def test_ssp_prefetch_does_not_reset_the_task_timeout() -> None:
-    run = Run(spec("ssp", microbatches=1, staleness=0, timeout=TIMEOUT, examples=1000), 0.0)
+    run = TableRun(spec("ssp", microbatches=1, staleness=0, timeout=TIMEOUT, examples=1000), 0.0)
     start_run(run, A, B)
     request_work(run, B, 0.0)
     assert request_pull(run, B, 0, 0.0) is not None
@@ -283,7 +284,7 @@ def test_ssp_prefetch_does_not_reset_the_task_timeout() -> None:
 
 
 def test_tasks_longer_than_the_timeout_eventually_finish() -> None:
-    run = Run(
+    run = TableRun(
         spec("asp", microbatches=1, timeout=TIMEOUT, epochs=1, examples=16, test_examples=0), 0.0
     )
     names, incarnation, now = ("a", "b"), 1, 0.0
@@ -307,7 +308,7 @@ def test_tasks_longer_than_the_timeout_eventually_finish() -> None:
 
 
 def test_first_evaluation_result_wins() -> None:
-    run = Run(spec(timeout=TIMEOUT, epochs=1, examples=16, test_examples=30), 0.0)
+    run = TableRun(spec(timeout=TIMEOUT, epochs=1, examples=16, test_examples=30), 0.0)
     start_run(run, A, B)
     complete_task(run, B, 0.0)
     complete_task(run, A, 0.0)
@@ -321,9 +322,9 @@ def test_first_evaluation_result_wins() -> None:
     assert run.statistics.test.examples == 30
 
 
-def run_with_duplicate_validation() -> tuple[Run, Evaluate]:
+def run_with_duplicate_validation() -> tuple[TableRun, Evaluate]:
     """Return an ASP run in which B finished straggler A's validation task, and A's task."""
-    run = Run(
+    run = TableRun(
         spec("asp", microbatches=1, timeout=TIMEOUT, examples=16, validation_examples=30), 0.0
     )
     start_run(run, A, B)

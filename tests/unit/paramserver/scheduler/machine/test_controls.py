@@ -12,7 +12,7 @@ from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady, Rejected
 from paramserver.scheduler.machine.instructions import Assign, Respond
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Ack,
     Calibrate,
@@ -44,19 +44,19 @@ from tests.harness.runs import (
 DISABLE_B, ENABLE_B = SetWorkerEnabled("run", "b", False), SetWorkerEnabled("run", "b", True)
 
 
-def started(consistency: str = "bsp", **other: Any) -> Run:
-    run = Run(spec(consistency, microbatches=4 if consistency == "bsp" else 1, **other), 0.0)
+def started(consistency: str = "bsp", **other: Any) -> TableRun:
+    run = TableRun(spec(consistency, microbatches=4 if consistency == "bsp" else 1, **other), 0.0)
     start_run(run, A, B)
     return run
 
 
-def work_once(run: Run, who: PeerId) -> None:
+def work_once(run: TableRun, who: PeerId) -> None:
     work = request_work(run, who, 0.0)
     assert work is not None
     apply_event(run, report(who, **results_for(work)), 0.0)
 
 
-def events(run: Run, kind: str) -> list[Any]:
+def events(run: TableRun, kind: str) -> list[Any]:
     return [event for event in run.journal.dump() if event["kind"] == kind]
 
 
@@ -90,7 +90,7 @@ def test_rate_starts_with_the_next_assignment_also_if_it_is_reserved() -> None:
 def test_rate_is_refused_where_no_optimizer_trains_the_whole_model() -> None:
     change = SetLearningRate("run", 0.5)
     with pytest.raises(NotReady, match="not training"):
-        apply_event(Run(spec(), 0.0), change, 0.0)
+        apply_event(TableRun(spec(), 0.0), change, 0.0)
     with pytest.raises(NotReady, match="during pretraining"):
         apply_event(started(pretraining=(PretrainedLayer(name="0", epochs=1),)), change, 0.0)
     solver = TableSpec(size=10, consistency="bsp", microbatches=4, combine="solver")
@@ -165,7 +165,7 @@ def test_unknown_and_last_workers_are_refused() -> None:
         apply_event(run, SetWorkerEnabled("run", "a", False), 0.0)
 
 
-def only_disabled_left() -> Run:
+def only_disabled_left() -> TableRun:
     run = started()
     apply_event(run, DISABLE_B, 0.0)
     apply_event(run, Leave("run", *A), 100.0)
@@ -190,8 +190,8 @@ def test_settings_survive_failover_resume_and_a_restarted_worker(consistency: st
     run = started(consistency)
     apply_event(run, DISABLE_B, 0.0)
     apply_event(run, SetLearningRate("run", 0.5), 0.0)
-    replica = loads(Run, dumps(run), run.spec)
-    resumed = Run(run.spec.model_copy(update={"resumed": True}), 0.0)
+    replica = loads(TableRun, dumps(run), run.spec)
+    resumed = TableRun(run.spec.model_copy(update={"resumed": True}), 0.0)
     apply_event(resumed, ResumeRun("run", replica.progress(0.0), 0), 0.0)
     assert request_work(resumed, PeerId("b", 2), 0.0) is None
     work = request_work(resumed, A, 0.0)

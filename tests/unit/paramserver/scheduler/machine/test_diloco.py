@@ -7,7 +7,7 @@ from typing import Any
 from paramserver.config.spec.run import DilocoSpec
 from paramserver.config.spec.table import Optimizer
 from paramserver.scheduler.machine.instructions import Respond
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Heartbeat,
     Leave,
@@ -28,17 +28,17 @@ from tests.harness.runs import (
 )
 
 
-def started(**other: Any) -> tuple[Run, TrainRange]:
+def started(**other: Any) -> tuple[TableRun, TrainRange]:
     """Return a run in which `A` holds an assignment."""
     settings = {"diloco": DilocoSpec(), "local_optimizer": Optimizer(), "timeout": 10.0}
-    run = Run(spec("asp", microbatches=1, **settings, **other), 0.0)
+    run = TableRun(spec("asp", microbatches=1, **settings, **other), 0.0)
     start_run(run, A, B)
     first = request_work(run, A, 0.0)
     assert isinstance(first, TrainRange)
     return run, first
 
 
-def sync(run: Run, known: int, trained: int, now: float = 0.0, **fields: Any) -> SyncState:
+def sync(run: TableRun, known: int, trained: int, now: float = 0.0, **fields: Any) -> SyncState:
     """Let `A` ask for two more minibatches."""
     instructions = apply_event(
         run, report(A, sync=SyncProgress(0, known, 2, trained), **fields), now
@@ -68,7 +68,7 @@ def test_all_assigned_examples_count_as_repeated_unless_the_worker_left() -> Non
 def test_examples_that_were_assigned_at_a_checkpoint_count_as_repeated_on_resume() -> None:
     run, first = started()
     sync(run, first.assignment, 0)
-    resumed = Run(run.spec, 0.0)
+    resumed = TableRun(run.spec, 0.0)
     resumed.restore(run.progress(0.0), 1000, 0.0)
     assert (run.statistics.repeated_examples, resumed.statistics.repeated_examples) == (0, 48)
 

@@ -10,7 +10,7 @@ import pytest
 from paramserver.config.spec.run import PretrainedLayer
 from paramserver.monitor.events.progress import format_epoch_end
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import StepPlan, TrainRange
 from tests.harness.runs import A, B, apply_event, report, request_work, results_for, spec, start_run
 from tests.unit.paramserver.scheduler.state.test_early_stopping import (
@@ -26,7 +26,7 @@ LAYERS = (
 )
 
 
-def play_until(run: Run, epochs: int, loss: float, **sums: float) -> None:
+def play_until(run: TableRun, epochs: int, loss: float, **sums: float) -> None:
     """Train until `epochs` epochs are done, reporting `loss` per example."""
     while run.statistics.epochs_done < epochs and not run.finished:
         work = request_work(run, ME, 0.0)
@@ -47,7 +47,7 @@ def test_pretraining_metrics_are_separate_from_training() -> None:
     spec = create_run(patience=1).spec.model_copy(
         update={"epochs": 5, "pretraining": LAYERS, "untrained_loss": 2.3}
     )
-    run = Run(spec, 0.0)
+    run = TableRun(spec, 0.0)
     send_report(run, 0.0)
     play_until(run, 1, 500.0, pseudo_likelihood=-905)
     seen: dict[str, Any] = describe(run, 1.0)
@@ -64,7 +64,7 @@ def test_pretraining_metrics_are_separate_from_training() -> None:
     seen = json.loads(json.dumps(describe(run, 1.0)))
     assert (seen["pretraining"], seen["loss"], seen["validation"]["last"]) == (None, None, None)
     assert seen["curves"]["training"]["examples"] == []
-    again = Run(spec.model_copy(update={"resumed": True}), 0.0)
+    again = TableRun(spec.model_copy(update={"resumed": True}), 0.0)
     again.restore(json.loads(json.dumps(run.progress(1.0))), 6, 0.0)
     assert again.statistics.loss is None
     play_until(run, 5, 1.0)
@@ -74,7 +74,7 @@ def test_pretraining_metrics_are_separate_from_training() -> None:
 
 def test_divergence_in_pretraining_names_its_learning_rate() -> None:
     spec = create_run(patience=1).spec.model_copy(update={"epochs": 3, "pretraining": LAYERS})
-    run = Run(spec, 0.0)
+    run = TableRun(spec, 0.0)
     send_report(run, 0.0)
     play_until(run, 3, 400.0)
     send_report(run, 0.0, **results_for(request_work(run, ME, 0.0), loss=float("nan")))
@@ -88,7 +88,7 @@ def test_overlapping_epochs_complete_in_order(
     pretraining: tuple[PretrainedLayer, ...],
 ) -> None:
     values = {"examples": 64, "epochs": 3, "test_examples": 0, "pretraining": pretraining}
-    run = Run(spec("asp", microbatches=1, **values), 0.0)
+    run = TableRun(spec("asp", microbatches=1, **values), 0.0)
     start_run(run, A, B)
     slow = request_work(run, A, 0.0)
     seen = []

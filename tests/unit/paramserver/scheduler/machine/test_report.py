@@ -9,14 +9,14 @@ from paramserver.config.spec.run import Phase
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import Rejected
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import SetBatchSize
 from tests.harness.runs import A, B, apply_event, report, spec, start_run
 from tests.unit.paramserver.scheduler.machine.test_assignment import complete_task
 
 
 def test_status_distinguishes_graceful_exit_from_eviction() -> None:
-    run = Run(spec(recovery_timeout=60.0), 0.0)
+    run = TableRun(spec(recovery_timeout=60.0), 0.0)
     start_run(run, A, B)
     apply_event(run, report(PeerId("c", 1)), 1.0)
     run.evict(B, "graceful shutdown", 2.0, cause="left")
@@ -36,7 +36,7 @@ def test_status_distinguishes_graceful_exit_from_eviction() -> None:
 
 
 def test_status_covers_the_whole_run() -> None:
-    run = Run(spec(validation_examples=30, test_examples=0, epochs=3), 0.0)
+    run = TableRun(spec(validation_examples=30, test_examples=0, epochs=3), 0.0)
     start_run(run, A)
     now = 0.0
     while not run.finished:
@@ -62,7 +62,7 @@ def test_status_covers_the_whole_run() -> None:
 
 def test_solver_run_shows_as_training_and_rejects_batch_size_changes() -> None:
     table = TableSpec(size=10, consistency="bsp", microbatches=4, combine="solver")
-    run = Run(spec(table=table), 0.0)
+    run = TableRun(spec(table=table), 0.0)
     start_run(run, A)
     complete_task(run, A, 1.0)
     assert run.phase is Phase.SOLVE

@@ -11,8 +11,8 @@ from paramserver.base.identity import PeerId
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.events.progress import EventLines
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.review import MIN_SECONDS, MIN_STEPS
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.review import MIN_SECONDS, MIN_STEPS
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Speed, StepProgress, TimeBreakdown
 from paramserver.training.events import EventStream
 from tests.harness.runs import apply_event, metrics_of, plan_of, report, spec, start_run, tick
@@ -26,16 +26,18 @@ def speeds_of(*alone: float | Speed) -> dict[PeerId, Speed]:
     return {PeerId(f"w{index}", 1): speed for index, speed in enumerate(speeds)}
 
 
-def started(workers: int, differ_in: str | None = None, **fields: Any) -> Run:
+def started(workers: int, differ_in: str | None = None, **fields: Any) -> TableRun:
     """Start a run with the default microbatches; ``differ_in`` is a field of the workers' reports."""
-    run = Run(spec(microbatches=workers, batch_size=BATCH, examples=10**6, **fields), 0.0)
+    run = TableRun(spec(microbatches=workers, batch_size=BATCH, examples=10**6, **fields), 0.0)
     for who in (everyone := speeds_of(*[1] * workers)):
         apply_event(run, report(who, **({differ_in: who.name} if differ_in else {})), 0.0)
     start_run(run, *everyone)
     return run
 
 
-def train(run: Run, *alone: float | Speed, step: float, seconds: float, pause: float = 0.0) -> None:
+def train(
+    run: TableRun, *alone: float | Speed, step: float, seconds: float, pause: float = 0.0
+) -> None:
     """Train on.
 
     Args:
@@ -61,7 +63,7 @@ def train(run: Run, *alone: float | Speed, step: float, seconds: float, pause: f
         run.time = now
 
 
-def shown(run: Run) -> list[str]:
+def shown(run: TableRun) -> list[str]:
     """Return the lines that the user has seen."""
     lines = list[str]()
     EventStream(EventLines(lines.append))(describe(run, run.time))
@@ -78,12 +80,12 @@ def hints(
     return shown(run)
 
 
-def shares(run: Run) -> list[int]:
+def shares(run: TableRun) -> list[int]:
     """Return each worker's number of microbatches in the last step that is assigned."""
     return [run.step.assignments[-1].share(who) for who in run.workers.active]
 
 
-def shares_over(run: Run, steps: list[list[Speed]]) -> list[list[int]]:
+def shares_over(run: TableRun, steps: list[list[Speed]]) -> list[list[int]]:
     """Train a step of one second with each list of speeds, and return the shares after each."""
     history = []
     for speeds in steps:

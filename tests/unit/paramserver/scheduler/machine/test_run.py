@@ -15,9 +15,9 @@ from paramserver.config.spec.run import Phase
 from paramserver.config.spec.window import Window
 from paramserver.errors import Evicted, SlicesLost
 from paramserver.scheduler.machine.events import Tick
-from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import PermitPull, Respond
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.kinds import TABLE_MACHINE
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Ack,
     Calibrate,
@@ -50,7 +50,7 @@ from tests.harness.runs import (
 
 
 def test_weight_initialization_is_reassigned_after_eviction() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     apply_event(run, report(A), 0.0)
     apply_event(run, report(B), 0.0)
     assert request_work(run, A, 0.0) == InitWeights(0)
@@ -63,7 +63,7 @@ def test_weight_initialization_is_reassigned_after_eviction() -> None:
 @pytest.mark.parametrize("incarnation", [0, 2])
 def test_worker_that_joins_later_replaces_its_namesake_without_a_ban(incarnation: int) -> None:
     """The later report may be a delayed one of a dead process, so the other must be able to rejoin."""
-    run, other = Run(spec(), 0.0), PeerId(A.name, incarnation)
+    run, other = TableRun(spec(), 0.0), PeerId(A.name, incarnation)
     apply_event(run, report(A), 0.0)
     apply_event(run, report(other), 0.0)
     with pytest.raises(Evicted, match="replaced") as caught:
@@ -72,7 +72,7 @@ def test_worker_that_joins_later_replaces_its_namesake_without_a_ban(incarnation
 
 
 def test_microbatches_are_shared_and_reassigned_after_eviction() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     start_run(run, A, B)
     window = Window(step=0, epoch=0, start=0, stop=32, stride=16, microbatches=4)
     first, second = request_work(run, A, 0.0), request_work(run, B, 0.0)
@@ -92,7 +92,7 @@ def test_microbatches_are_shared_and_reassigned_after_eviction() -> None:
 
 
 def test_superseded_snapshot_is_unavailable() -> None:
-    run = Run(spec(microbatches=1), 0.0)
+    run = TableRun(spec(microbatches=1), 0.0)
     start_run(run, A)
     step = run.request_snapshot(2)
     later = run.request_snapshot(3)
@@ -104,7 +104,7 @@ def test_superseded_snapshot_is_unavailable() -> None:
 
 
 def test_joining_worker_does_not_take_the_only_microbatch() -> None:
-    run = Run(spec(microbatches=1), 0.0)
+    run = TableRun(spec(microbatches=1), 0.0)
     start_run(run, B)
     calibration = request_work(run, A, 0.0)
     assert isinstance(calibration, Calibrate)
@@ -116,7 +116,7 @@ def test_joining_worker_does_not_take_the_only_microbatch() -> None:
 
 
 def test_assignment_is_reassigned_only_after_fencing() -> None:
-    run = Run(spec("asp", microbatches=1), 0.0)
+    run = TableRun(spec("asp", microbatches=1), 0.0)
     start_run(run, A, B)
     mine = request_work(run, A, 0.0)
     assert mine == TrainRange(assignment=1, epoch=0, start=0, stop=16, batch_size=16, step=0)
@@ -134,7 +134,7 @@ def test_assignment_is_reassigned_only_after_fencing() -> None:
 
 
 def test_unaccepted_push_is_not_counted_as_repeated() -> None:
-    run = Run(spec("asp", microbatches=1), 0.0)
+    run = TableRun(spec("asp", microbatches=1), 0.0)
     start_run(run, A, B)
     request_work(run, A, 0.0)
     run.evict(A, "gone", 0.0)
@@ -143,7 +143,7 @@ def test_unaccepted_push_is_not_counted_as_repeated() -> None:
 
 
 def test_ssp_bound_considers_only_assignment_holders() -> None:
-    run = Run(spec("ssp", microbatches=1, staleness=2), 0.0)
+    run = TableRun(spec("ssp", microbatches=1, staleness=2), 0.0)
     start_run(run, A, B)
     fast = request_work(run, A, 0.0)
     slow = request_work(run, B, 0.0)
@@ -160,7 +160,7 @@ def test_ssp_bound_considers_only_assignment_holders() -> None:
 
 
 def test_disconnect_shortens_the_heartbeat_timeout() -> None:
-    run = Run(spec(timeout=10.0), 0.0)
+    run = TableRun(spec(timeout=10.0), 0.0)
     start_run(run, A, B)
     run.workers.record_heartbeat(A, 5.0)
     assert tick(run, 8.0) == []
@@ -172,7 +172,7 @@ def test_disconnect_shortens_the_heartbeat_timeout() -> None:
 
 
 def test_heartbeat_after_disconnect_prevents_eviction() -> None:
-    run = Run(spec(timeout=60.0), 0.0)
+    run = TableRun(spec(timeout=60.0), 0.0)
     start_run(run, A)
     run.workers.connection_lost(A, 1.0)
     run.workers.record_heartbeat(A, 8.0)
@@ -180,7 +180,7 @@ def test_heartbeat_after_disconnect_prevents_eviction() -> None:
 
 
 def test_run_without_workers_fails_after_recovery_timeout() -> None:
-    run = Run(spec(recovery_timeout=60.0), 0.0)
+    run = TableRun(spec(recovery_timeout=60.0), 0.0)
     assert tick(run, 60.0) == []
     assert not run.finished
     tick(run, 60.1)
@@ -190,7 +190,7 @@ def test_run_without_workers_fails_after_recovery_timeout() -> None:
 
 
 def test_time_in_which_other_runs_have_all_workers_does_not_count() -> None:
-    run = Run(spec(recovery_timeout=60.0), 0.0)
+    run = TableRun(spec(recovery_timeout=60.0), 0.0)
     apply_event(run, Tick(starved=True), 1000.0)
     tick(run, 1059.0)
     assert not run.finished
@@ -199,17 +199,17 @@ def test_time_in_which_other_runs_have_all_workers_does_not_count() -> None:
 
 
 def test_worker_that_hangs_while_preparing_does_not_hold_the_run_forever() -> None:
-    run, now = Run(spec(recovery_timeout=60.0), 0.0), 0.0
+    run, now = TableRun(spec(recovery_timeout=60.0), 0.0), 0.0
     while not run.finished:
         now += 5.0
         assert now < 4000
-        handle(run, Heartbeat(run.spec.name, *A, "loading data"), now)
+        TABLE_MACHINE.handle(run, Heartbeat(run.spec.name, *A, "loading data"), now)
         tick(run, now)
     assert "no worker for 3660 s (a: still loading data)" in str(run.error)
 
 
 def test_non_finite_results_quarantine_one_worker_and_two_mean_divergence() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     start_run(run, A, B, PeerId("c", 1))
     apply_event(run, report(A, non_finite_error="NaN"), 0.0)
     assert not run.finished
@@ -221,7 +221,7 @@ def test_non_finite_results_quarantine_one_worker_and_two_mean_divergence() -> N
 
 
 def test_restarted_faulty_worker_is_not_divergence() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     start_run(run, A, PeerId("box-worker-0a1b2c", 1), PeerId("c", 1))
     apply_event(run, report(PeerId("box-worker-0a1b2c", 1), non_finite_error="NaN"), 1.0)
     apply_event(run, report(PeerId("box-worker-3d4e5f", 2)), 2.0)
@@ -232,7 +232,7 @@ def test_restarted_faulty_worker_is_not_divergence() -> None:
 
 
 def test_run_fails_only_after_all_workers_report_fatal_errors() -> None:
-    run = Run(spec(workers=3), 0.0)
+    run = TableRun(spec(workers=3), 0.0)
     for name in ("a", "b", "c"):
         assert not run.finished
         apply_event(run, report(PeerId(name, 1), fatal_error="no such file: x.csv"), 0.0)
@@ -240,7 +240,7 @@ def test_run_fails_only_after_all_workers_report_fatal_errors() -> None:
 
 
 def test_data_mismatch_evicts_the_worker() -> None:
-    run = Run(spec(data_fingerprint="abc", min_workers=2), 0.0)
+    run = TableRun(spec(data_fingerprint="abc", min_workers=2), 0.0)
     with pytest.raises(Evicted, match="data differs"):
         apply_event(run, report(A, data="xyz"), 0.0)
     assert not run.finished
@@ -252,7 +252,7 @@ def test_data_mismatch_evicts_the_worker() -> None:
 
 
 def test_duplicate_report_counts_once() -> None:
-    run = Run(spec("asp", microbatches=1), 0.0)
+    run = TableRun(spec("asp", microbatches=1), 0.0)
     start_run(run, A)
     work = request_work(run, A, 0.0)
     assert isinstance(work, TrainRange)
@@ -267,7 +267,7 @@ def test_duplicate_report_counts_once() -> None:
 
 
 def test_graceful_stop_finishes_work_in_progress() -> None:
-    run = Run(spec("asp", microbatches=1), 0.0)
+    run = TableRun(spec("asp", microbatches=1), 0.0)
     start_run(run, A)
     work = request_work(run, A, 0.0)
     assert isinstance(work, TrainRange)
@@ -291,7 +291,7 @@ def test_every_example_is_counted_once_despite_failures(
     rng = random.Random(seed)
     microbatches = 4 if consistency == "bsp" else 1
     more = {"validation_examples": validation, "local_steps": local_steps}
-    run = Run(spec(consistency, microbatches=microbatches, **more), 0.0)
+    run = TableRun(spec(consistency, microbatches=microbatches, **more), 0.0)
     alive: list[PeerId] = []
     held: dict[PeerId, Any] = {}
     trained: set[tuple[int, int]] = set()
@@ -311,7 +311,7 @@ def test_every_example_is_counted_once_despite_failures(
         if run.phase is Phase.TRAIN and rng.random() < 0.05:
             state = run.progress(0.0) if consistency != "bsp" else run.snapshot
             if state is not None:  # everything crashes; resume from the last snapshot
-                run = Run(run.spec, 0.0)
+                run = TableRun(run.spec, 0.0)
                 run.restore(json.loads(json.dumps(state)), state["steps"], 0.0)
                 alive, held, pushed = [], {}, set()
                 continue
@@ -358,7 +358,7 @@ def test_every_example_is_counted_once_despite_failures(
 
 
 def test_report_after_the_end_starts_no_validation() -> None:
-    run = Run(spec("asp", microbatches=1, examples=16, validation_examples=30), 0.0)
+    run = TableRun(spec("asp", microbatches=1, examples=16, validation_examples=30), 0.0)
     start_run(run, A)
     work = request_work(run, A, 0.0)
     run.fail(SlicesLost("no shard is left"), 0.0)
@@ -367,7 +367,7 @@ def test_report_after_the_end_starts_no_validation() -> None:
 
 
 def test_failed_run_stays_failed_when_its_workers_leave() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     start_run(run, A)
     run.stop("Ctrl-C", 0.0)
     run.fail(SlicesLost("no shard is left"), 0.0)
@@ -376,7 +376,7 @@ def test_failed_run_stays_failed_when_its_workers_leave() -> None:
 
 
 def test_step_stays_open_until_it_is_committed() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     start_run(run, A)
     mine = plan_of(run, A)
     apply_event(run, report(A, **waits_at(mine, 1, committed=0)), 0.0)
@@ -387,7 +387,7 @@ def test_step_stays_open_until_it_is_committed() -> None:
 
 
 def test_pull_permit_carries_the_newest_chain_version() -> None:
-    run = Run(spec("ssp", microbatches=1), 0.0)
+    run = TableRun(spec("ssp", microbatches=1), 0.0)
     start_run(run, A, B)
     assignment = request_work(run, A, 0.0)
     assert isinstance(assignment, TrainRange)
@@ -397,11 +397,11 @@ def test_pull_permit_carries_the_newest_chain_version() -> None:
         0.0,
     )
     apply_event(run, report(B, chain_version=3), 0.0)
-    assert PermitPull(B, 0, 7) in handle(run, RequestPull("run", *B, 0), 0.0)
+    assert PermitPull(B, 0, 7) in TABLE_MACHINE.handle(run, RequestPull("run", *B, 0), 0.0)
 
 
 def test_epoch_ends_by_position_even_without_results() -> None:
-    run = Run(spec(), 0.0)  # 100 examples in minibatches of 16
+    run = TableRun(spec(), 0.0)  # 100 examples in minibatches of 16
     step, statistics = run.step, run.statistics
     for _ in range(7):
         step.extend(16, run.workers, 1.0)
@@ -411,7 +411,7 @@ def test_epoch_ends_by_position_even_without_results() -> None:
 
 def test_steps_that_are_reported_together_count_as_they_do_one_by_one() -> None:
     def snapshot_after(steps_per_report: int) -> dict[str, Any] | None:
-        run = Run(spec(examples=3210, epochs=5, microbatches=2), 0.0)
+        run = TableRun(spec(examples=3210, epochs=5, microbatches=2), 0.0)
         start_run(run, A)
         run.request_snapshot(703)
         while run.snapshot is None:

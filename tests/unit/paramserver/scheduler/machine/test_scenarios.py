@@ -27,7 +27,6 @@ from paramserver.scheduler.machine.events import (
     Suspected,
     Tick,
 )
-from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import (
     Assign,
     EvictWorker,
@@ -36,7 +35,8 @@ from paramserver.scheduler.machine.instructions import (
     Reject,
     Respond,
 )
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.kinds import TABLE_MACHINE
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     BestModelSaved,
     Calibrate,
@@ -64,7 +64,7 @@ STATES = 30, "9991cd482d8307327f062161b4e8f950b97533366a0846075f4bb5891e7a1245"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
-def play(text: str) -> tuple[str, Run]:
+def play(text: str) -> tuple[str, TableRun]:
     """Replay a scenario's events; return the text with the actual instructions, and the run."""
     lines, run, held = [], None, dict[PeerId, Work | None]()
     for line in text.splitlines():
@@ -75,12 +75,12 @@ def play(text: str) -> tuple[str, Run]:
             if consistency == "solver":
                 table = run_spec.table.model_copy(update={"combine": "solver"})
                 run_spec = run_spec.model_copy(update={"table": table})
-            run = Run(run_spec, 0.0)
+            run = TableRun(run_spec, 0.0)
         if line and not line.startswith(" "):
             lines.append(line)
         if run is not None and line[:1].isdigit():
             at, *words = line.split()
-            instructions = handle(run, event(run, held, words), float(at))
+            instructions = TABLE_MACHINE.handle(run, event(run, held, words), float(at))
             lines += [f"    {message}" for message in describe(instructions)]
             for one in instructions:
                 if isinstance(one, Assign):
@@ -98,7 +98,7 @@ def peer(name: str) -> PeerId:
     return PeerId(base, int(incarnation or 1))
 
 
-def event(run: Run, held: dict[PeerId, Work | None], words: list[str]) -> Event:
+def event(run: TableRun, held: dict[PeerId, Work | None], words: list[str]) -> Event:
     match words:
         case ["time", "passes"]:
             return Tick()

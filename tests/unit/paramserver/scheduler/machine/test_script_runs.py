@@ -8,7 +8,8 @@ import pytest
 
 from paramserver.errors import Rejected
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.script.run import ScriptRun
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Evaluate,
     ResumeRun,
@@ -30,20 +31,20 @@ from tests.harness.runs import (
 from tests.harness.simulation.script_scenario import script_spec
 
 
-def started(**other: Any) -> Run:
+def started(**other: Any) -> TableRun:
     """Start a run whose steps have 16 examples."""
-    run = Run(spec(test_examples=0, **other), 0.0)
+    run = TableRun(spec(test_examples=0, **other), 0.0)
     start_run(run, A)
     return run
 
 
-def resumed(run: Run) -> Run:
-    later = Run(run.spec.model_copy(update={"resumed": True}), 0.0)
+def resumed(run: TableRun) -> TableRun:
+    later = TableRun(run.spec.model_copy(update={"resumed": True}), 0.0)
     apply_event(later, ResumeRun("run", run.progress(0.0), run.step.number), 0.0)
     return later
 
 
-def step_with(run: Run, weights: list[float | None]) -> None:
+def step_with(run: TableRun, weights: list[float | None]) -> None:
     """Report a step whose microbatches have 4 examples and a summed loss of 1 each."""
     work = request_work(run, A, 0.0)
     assert isinstance(work, StepPlan)
@@ -60,7 +61,7 @@ def test_metrics_are_divided_by_the_weight() -> None:
     step_with(run, [0, 0, 0, 0])
     assert (describe(run, 0.0)["metrics"], describe(run, 0.0)["loss"]) == ({}, None)
     step_with(run, [None, 0, 30, 6])
-    run = resumed(loads(Run, dumps(run), run.spec))
+    run = resumed(loads(TableRun, dumps(run), run.spec))
     step_with(run, [5, 5, 5, 5])
     work = request_work(run, A, 0.0)
     assert isinstance(work, Evaluate)
@@ -74,10 +75,10 @@ def test_metrics_are_divided_by_the_weight() -> None:
 @pytest.mark.parametrize("change", [SetLearningRate("run", 0.5), SetBatchSize("run", 8)])
 def test_operator_cannot_override_the_workers(change: SetLearningRate | SetBatchSize) -> None:
     with pytest.raises(Rejected, match="its script"):
-        apply_event(Run(script_spec(4), 0.0), change, 0.0)
+        apply_event(ScriptRun(script_spec(4), 0.0), change, 0.0)
 
 
 def test_script_without_workers_names_the_command_that_starts_one() -> None:
-    run = Run(script_spec(4), 0.0)
+    run = ScriptRun(script_spec(4), 0.0)
     tick(run, 1000.0)
     assert "`paramserver worker --join ADDRESS script.py`" in str(run.error)

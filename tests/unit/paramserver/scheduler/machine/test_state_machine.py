@@ -18,7 +18,6 @@ from paramserver.scheduler.machine.events import (
     RequestExpired,
     Tick,
 )
-from paramserver.scheduler.machine.handlers import handle
 from paramserver.scheduler.machine.instructions import (
     Assign,
     EvictWorker,
@@ -27,8 +26,9 @@ from paramserver.scheduler.machine.instructions import (
     Reject,
     Respond,
 )
+from paramserver.scheduler.machine.kinds import TABLE_MACHINE
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import (
     Ack,
     BestModelSaved,
@@ -104,14 +104,14 @@ class Cluster(RuleBasedStateMachine):
             staleness=STALENESS,
             recovery_timeout=1e9,
         )
-        self.run = Run(self.spec, 0.0)
+        self.run = TableRun(self.spec, 0.0)
 
     # Rules
 
     def handle(self, event: Event) -> list[Instruction]:
         """Apply an event and deliver the resulting instructions to the workers."""
         step = self.run.step.number
-        instructions = handle(self.run, event, self.now)
+        instructions = TABLE_MACHINE.handle(self.run, event, self.now)
         assert step <= self.run.step.number <= self.committed, "only committed steps are closed"
         self.history.append((LogEntry(self.run.commands, self.now, event), instructions))
         for one in instructions:
@@ -346,14 +346,14 @@ class Cluster(RuleBasedStateMachine):
 
         Every seventh command, the replica is replaced by one that is loaded from a snapshot.
         """
-        again = Run(self.spec, 0.0)
+        again = TableRun(self.spec, 0.0)
         for command, instructions in self.history:
             number, at, event = LogEntry.decode(command.encode())
             if number % 7 == 0:
-                before, again = again, loads(Run, dumps(again), self.spec)
+                before, again = again, loads(TableRun, dumps(again), self.spec)
                 assert again == before
             assert number == again.commands + 1
-            assert comparable(handle(again, event, at)) == comparable(instructions)
+            assert comparable(TABLE_MACHINE.handle(again, event, at)) == comparable(instructions)
         assert again.progress(self.now) == self.run.progress(self.now)
         assert describe(again, self.now) == describe(self.run, self.now)
 

@@ -11,7 +11,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.run import EarlyStoppingSpec, Phase, TableRunSpec
 from paramserver.config.spec.table import TableSpec
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Evaluate, Report
 from paramserver.scheduler.state.early_stopping import EarlyStopping, ValidationHistory
 from paramserver.scheduler.state.records import MetricSums
@@ -57,7 +57,7 @@ def test_custom_metric_needs_a_mode(mode: Any, best: int) -> None:
 
 def test_unreported_metric_fails_the_run() -> None:
     limits = EarlyStoppingSpec(metric="bleu", mode="max")
-    run = Run(create_run().spec.model_copy(update={"early_stopping": limits}), 0.0)
+    run = TableRun(create_run().spec.model_copy(update={"early_stopping": limits}), 0.0)
     send_report(run, 0.0)
     while not run.finished:
         play(run, 1.0, 0.0)
@@ -68,7 +68,7 @@ def test_unreported_metric_fails_the_run() -> None:
 NUMBERS = itertools.count(1)
 
 
-def send_report(run: Run, now: float, **fields: Any) -> None:
+def send_report(run: TableRun, now: float, **fields: Any) -> None:
     report = Report(
         run="r",
         worker="me",
@@ -82,7 +82,7 @@ def send_report(run: Run, now: float, **fields: Any) -> None:
     apply_event(run, report, now)
 
 
-def play(run: Run, loss: float, now: float) -> None:
+def play(run: TableRun, loss: float, now: float) -> None:
     """Complete one task of a BSP run that has a single microbatch."""
     work = request_work(run, ME, now)
     if isinstance(work, Evaluate):
@@ -90,7 +90,7 @@ def play(run: Run, loss: float, now: float) -> None:
     send_report(run, now, **results_for(work, loss, 0))
 
 
-def create_run(**limits: float) -> Run:
+def create_run(**limits: float) -> TableRun:
     spec = TableRunSpec(
         name="r",
         table=TableSpec(size=4, consistency="bsp"),
@@ -101,7 +101,7 @@ def create_run(**limits: float) -> Run:
         test_examples=3,
         early_stopping=EarlyStoppingSpec.model_validate(limits),
     )
-    run = Run(spec, 0.0)
+    run = TableRun(spec, 0.0)
     send_report(run, 0.0)
     return run
 
@@ -144,7 +144,7 @@ def test_time_limit_stops_training() -> None:
 def test_non_finite_evaluation_loss_fails_the_run(phase: Phase, split: str) -> None:
     validates = phase is Phase.VALIDATE
     changes = {"epochs": 2, "validation_examples": 5 if validates else 0}
-    run = Run(create_run().spec.model_copy(update=changes), 0.0)
+    run = TableRun(create_run().spec.model_copy(update=changes), 0.0)
     send_report(run, 0.0)
     while run.phase is not phase:
         play(run, 1.0, 0.0)
@@ -172,22 +172,22 @@ def test_early_stop_persists_after_resume() -> None:
         if run.evaluations.pending_best is not None:
             run.best_model_saved(run.evaluations.pending_best, 0.0)
     state = json.loads(json.dumps(run.progress(0.0)))
-    again = Run(run.spec, 0.0)
+    again = TableRun(run.spec, 0.0)
     again.restore(state, state["steps"], 0.0)
     assert again.phase is Phase.EVALUATE, "there is nothing to train"
-    longer = Run(run.spec.model_copy(update={"epochs": 60}), 0.0)
+    longer = TableRun(run.spec.model_copy(update={"epochs": 60}), 0.0)
     longer.restore(state, state["steps"], 0.0)
     assert longer.phase is Phase.TRAIN, "more epochs were requested"
-    shorter = Run(run.spec.model_copy(update={"epochs": 40}), 0.0)
+    shorter = TableRun(run.spec.model_copy(update={"epochs": 40}), 0.0)
     shorter.restore(state, state["steps"], 0.0)
     assert shorter.phase is Phase.EVALUATE, "fewer epochs were requested"
     patient = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(patience=9)})
-    going_on = Run(patient, 0.0)
+    going_on = TableRun(patient, 0.0)
     going_on.restore(state, state["steps"], 0.0)
     assert going_on.phase is Phase.TRAIN, "there is more patience"
     state["seconds"] = 5.0
     timed = run.spec.model_copy(update={"early_stopping": EarlyStoppingSpec(max_seconds=5.0)})
-    late = Run(timed, 0.0)
+    late = TableRun(timed, 0.0)
     late.restore(state, state["steps"], 0.0)
     assert late.phase is Phase.EVALUATE, "not one step more"
     assert late.stopped_because == "early stopping: reached the time limit of 5 s"
@@ -197,7 +197,7 @@ def test_resume_repeats_the_validation_of_an_unsaved_best_model() -> None:
     run = create_run(patience=3)
     while run.evaluations.pending_best is None:
         play(run, 1.0, 0.0)
-    again = Run(run.spec, 0.0)
+    again = TableRun(run.spec, 0.0)
     state = json.loads(json.dumps(run.progress(100.0)))
     assert state["seconds"] == 0.0, "validation does not count as training time"
     again.restore(state, run.statistics.steps, 0.0)
@@ -210,7 +210,7 @@ def test_resume_repeats_the_validation_of_an_unsaved_best_model() -> None:
     assert again.phase is Phase.TRAIN
 
 
-def train_with_losses(run: Run, losses: list[float]) -> Run:
+def train_with_losses(run: TableRun, losses: list[float]) -> TableRun:
     """Train one epoch per given loss, then run any final evaluation."""
     for epoch, loss in enumerate(losses, 1):
         while not run.finished and run.statistics.epochs_done < epoch:
@@ -234,7 +234,7 @@ def test_persistently_exploded_loss_fails_the_run(losses: list[float], status: s
     spec = create_run().spec.model_copy(
         update={"epochs": 5, "validation_examples": 0, "untrained_loss": 2.3}
     )
-    run = Run(spec, 0.0)
+    run = TableRun(spec, 0.0)
     send_report(run, 0.0)
     train_with_losses(run, losses)
     assert run.status == status

@@ -7,14 +7,14 @@ from pydantic import TypeAdapter
 from paramserver.base.identity import PeerId
 from paramserver.scheduler.machine.events import Tick
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import CheckpointDone, SetBatchSize
 from paramserver.scheduler.run_document import JournalEvent
 from paramserver.scheduler.state.journal import MAX_EVENTS, Journal
 from tests.harness.runs import A, apply_event, report, request_work, results_for, spec, start_run
 
 
-def messages(run: Run) -> list[str]:
+def messages(run: TableRun) -> list[str]:
     return [event["message"] for event in run.journal.notices]
 
 
@@ -28,7 +28,7 @@ def test_journal_keeps_the_most_recent_events() -> None:
 
 
 def test_periodic_events_do_not_displace_notices() -> None:
-    run = Run(spec(examples=16, epochs=2 * MAX_EVENTS, validation_examples=4), 0.0)
+    run = TableRun(spec(examples=16, epochs=2 * MAX_EVENTS, validation_examples=4), 0.0)
     start_run(run, A)
     apply_event(run, SetBatchSize("run", 8), 0.0)
     for number in range(MAX_EVENTS):
@@ -51,7 +51,7 @@ def test_periodic_events_do_not_displace_notices() -> None:
 
 
 def test_worker_state_changes_are_recorded_once() -> None:
-    run = Run(spec(timeout=10.0), 0.0)
+    run = TableRun(spec(timeout=10.0), 0.0)
     start_run(run, A)
     work = request_work(run, A, 0.0)
     for now in (5.0, 11.0, 12.0):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Leave, TimeBreakdown
 from paramserver.scheduler.state.statistics import MAX_DEPARTED, TimeUsage
 from tests.harness.runs import A, B, apply_event, report, spec, start_run
 
 
 def test_time_is_counted_once_and_outlasts_its_worker() -> None:
-    run = Run(spec(), 0.0)
+    run = TableRun(spec(), 0.0)
     start_run(run, A, B)
     first, second = (report(who, seconds=TimeBreakdown(3.0, 2.0, 1.0)) for who in (A, B))
     for event in (first, first, second, report(B, seconds=TimeBreakdown(waiting=4.0))):

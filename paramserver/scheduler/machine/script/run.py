@@ -1,0 +1,86 @@
+"""The state of a script's run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
+from paramserver.scheduler.dispatch.replicas import Replicas
+from paramserver.scheduler.machine.run import Details, Run
+from paramserver.scheduler.machine.script.saved import SavedScriptProgress, SavedScriptTotals
+from paramserver.scheduler.state.serialization import Spec
+from paramserver.scheduler.state.statistics import ScriptStatistics
+
+
+@dataclass(init=False, repr=False, kw_only=True)
+class ScriptRun(Run):
+    """The state of a run whose workers execute a script, which owns the data and the optimizer.
+
+    The scheduler assigns no examples. It decides who takes part, and counts what the script reports.
+    `batch_size` is the most examples that a step has had, and 0 before the first step.
+
+    Attributes:
+        replicas: The plan of the workers.
+        first_microbatches: The microbatches per step with which this attempt starts.
+        first_step: The step at which this attempt starts.
+    """
+
+    spec: Spec[ScriptRunSpec]
+    statistics: ScriptStatistics
+    replicas: Replicas
+    first_microbatches: int
+    first_step: int = 0
+
+    def __init__(self, spec: ScriptRunSpec, now: float) -> None:
+        command = "paramserver worker --join ADDRESS script.py"
+        super().__init__(spec, ScriptStatistics(last_step_at=now), now, worker_command=command)
+        self.batch_size = 0
+        self.replicas = Replicas()
+        self.first_microbatches = spec.microbatches
+        self.journal.record_phase(self.phase, "waiting for the script's workers", now)
+
+    @property
+    def microbatches(self) -> int:
+        """The number of microbatches per step in the newest plan."""
+        plan = self.replicas.plan
+        return self.first_microbatches if plan is None else plan.microbatches
+
+    def details(self) -> Details:
+        """Return the part of the status that is specific to a script's run."""
+        return Details(
+            consistency="bsp",
+            step=self.statistics.steps,
+            final_step=self.statistics.steps,
+            validation={"last": self.statistics.last_validation, "best": None},
+            waits_for="a main worker" if self.replicas.lacks_main else None,
+            deferred=sorted(peer.name for peer in self.replicas.deferred),
+            lost=self.replicas.lost,
+        )
+
+    def progress(self, now: float) -> dict[str, Any]:
+        """Return the run's `SavedScriptProgress` as JSON-compatible values."""
+        return SavedScriptProgress(
+            **vars(self._save_shared(now)),
+            **vars(SavedScriptTotals.of(self.statistics)),
+            batch_size=self.batch_size,
+        ).to_dict()
+
+    def restore(self, state: Mapping[str, object], now: float) -> None:
+        """Resume a new attempt from `state`, the untrusted output of `progress`.
+
+        Raises:
+            BadCheckpoint: The state is corrupt.
+        """
+        saved = SavedScriptProgress.parse(state, self.spec)
+        self._restore_shared(saved, now)
+        vars(self.statistics).update(vars(saved.restore_reports()))
+        self.first_step = saved.steps
+        self.batch_size = saved.batch_size
+        if self.spec.elastic_microbatches:
+            count = min(saved.microbatches, MAX_TABLE_MICROBATCHES)
+            if saved.batch_size:
+                count = min(count, saved.batch_size)
+            self.first_microbatches = max(count, self.spec.microbatches)
+        self._continue_training(now)

@@ -1,0 +1,57 @@
+"""The progress of a script's run as checkpoints store it; see `paramserver.scheduler.machine.saved`.
+
+The position in the data is not part of it, because that is in the state that a worker saves.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from paramserver.base import Count
+from paramserver.config import RateValue
+from paramserver.scheduler.machine.progress import SavedProgress
+from paramserver.scheduler.state.records import BoundedValidation
+from paramserver.scheduler.state.statistics import ScriptTotals
+
+
+@dataclass(kw_only=True)
+class SavedScriptTotals:
+    """The stored form of `ScriptTotals`."""
+
+    reported_rate: RateValue | None
+    epoch_examples: Count
+    planned_steps: Count | None
+    planned_epochs: Count | None
+    last_validation: BoundedValidation | None
+
+    @staticmethod
+    def of(totals: ScriptTotals) -> SavedScriptTotals:
+        """Return the stored form of ``totals``."""
+        return SavedScriptTotals(
+            reported_rate=totals.reported_rate,
+            epoch_examples=totals.epoch_examples,
+            planned_steps=totals.planned_steps,
+            planned_epochs=totals.planned_epochs,
+            last_validation=totals.last_validation,
+        )
+
+    def restore_reports(self) -> ScriptTotals:
+        """Return the statistics from which a resumed run counts on."""
+        return ScriptTotals(
+            reported_rate=self.reported_rate,
+            epoch_examples=self.epoch_examples,
+            planned_steps=self.planned_steps,
+            planned_epochs=self.planned_epochs,
+            last_validation=self.last_validation,
+        )
+
+
+@dataclass(kw_only=True)
+class SavedScriptProgress(SavedProgress, SavedScriptTotals):
+    """The `SavedProgress` of a script's run.
+
+    Attributes:
+        batch_size: The most examples that a step has had; 0 before the first step.
+    """
+
+    batch_size: Count

@@ -1,0 +1,134 @@
+"""Reviews the speed of a table run, and gives hints; see `paramserver.scheduler.machine.review`.
+
+A hint is a notice in the journal that says why a run is slower than it could be. It never changes the
+run, and each one appears at most once per attempt.
+"""
+
+from __future__ import annotations
+
+from paramserver.scheduler.dispatch.balancing import balance, measured_speeds, suggest_microbatches
+from paramserver.scheduler.machine.review import (
+    begin_review,
+    has_new_speeds,
+    may_adapt,
+    most_microbatches,
+    review_shares,
+)
+from paramserver.scheduler.machine.table.run import TableRun
+from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.state.records import Worker
+
+MIN_STEPS, MIN_GAIN = 8, 0.2
+"""The conditions for a hint: the least steps that the attempt has trained, and the least fraction by
+which following the hint must be expected to shorten a step.
+"""
+MIN_SECONDS, MIN_PAUSES = 60.0, 10
+"""The hint that one host alone would be faster is given only after every worker has trained for
+`MIN_SECONDS`, and for `MIN_PAUSES` times the run's longest pause.
+
+That keeps warming up or a failover from causing the hint.
+"""
+MIN_GAIN_ALONE = 0.1
+"""The hint that one host alone would be faster is given only if the run is slower by this fraction.
+
+It is below `MIN_GAIN` because the host's speed is underestimated: in a cluster, its shard and its
+transfers take CPU time from its computation.
+"""
+UPDATE_SECONDS, UPDATE_SECONDS_PER_PARAMETER = 0.002, 5e-9
+"""The time that a host alone would need for each update, beside computing the gradient. Nothing
+measures it in a cluster, so these values are meant to be too high rather than too low.
+"""
+
+
+def review_speed(run: TableRun, now: float) -> None:
+    """Rebalance the microbatches among unequal workers, and give hints. Call this periodically."""
+    if not begin_review(run, now):
+        return
+    workers = run.step.measured(run.workers)
+    if has_new_speeds(run, workers, run.step.number, run.step.first):
+        run.reviewed_step = run.step.number
+        _rebalance(run, workers, now)
+    _record_hint(run, "alone", _faster_alone(run, now), now)
+
+
+def _rebalance(run: TableRun, workers: list[Worker], now: float) -> None:
+    speeds = measured_speeds(workers)
+    if may_adapt(run, speeds):
+        suited = _suited_microbatches(run, speeds)
+    else:
+        suited = run.microbatches
+        _record_hint(run, "microbatches", _unequal_speeds(run, speeds), now)
+    if not review_shares(run, workers, speeds, run.stride, suited):
+        return
+    if suited != run.microbatches:
+        run.step.set_microbatches(suited, "to suit the workers' speeds", run.journal, now)
+    run.step.redistribute(run.workers)
+    run.reschedule()
+
+
+def _suited_microbatches(run: TableRun, speeds: list[Speed]) -> int:
+    """Return the number of microbatches that suits the speeds; the current one if steps are short."""
+    limit = most_microbatches(speeds, run.stride)
+    if limit < len(speeds):
+        return run.microbatches
+    limit = min(limit, run.stride // run.spec.local_steps)
+    return suggest_microbatches(speeds, run.stride, run.microbatches, limit)
+
+
+def _record_hint(run: TableRun, name: str, message: str | None, now: float) -> None:
+    if message is not None and name not in run.hinted:
+        run.hinted.append(name)
+        run.journal.record_hint(message, now)
+        run.revision += 1
+
+
+def _unequal_speeds(run: TableRun, speeds: list[Speed]) -> str | None:
+    """Return a hint if another number of microbatches would suit the BSP workers' speeds better."""
+    step = run.step
+    stride = run.stride
+    count = run.step.microbatches
+    if not 1 < len(speeds) <= count or step.number - step.first < MIN_STEPS:
+        return None
+    if (better := _suited_microbatches(run, speeds)) == count:
+        return None
+    after, before = (balance(speeds, n, stride / n).seconds for n in (better, count))
+    if (gain := 1 - after / before) < MIN_GAIN:
+        return None
+    return (
+        f"the workers' speeds differ: train.microbatches = {better} would shorten a step "
+        f"by up to {100 * gain:.0f} %"
+    )
+
+
+def _faster_alone(run: TableRun, now: float) -> str | None:
+    """Return a hint if the fastest worker would train faster without the others and their network."""
+    spec = run.spec
+    statistics = run.statistics
+    seconds = run.seconds(now)
+    workers = run.workers.enabled
+    usage = statistics.time_usage.workers
+    # What a solver or a sparse table costs on one host does not follow from the workers' compute time.
+    if spec.uses_solver or spec.table.rows or len(workers) < 2:
+        return None
+    present = seconds - max(worker.seconds_at_join for worker in workers)
+    if present < max(MIN_SECONDS, MIN_PAUSES * statistics.longest_pause):
+        return None
+    # The first rate is too low after a slower attempt, and the second after workers have left.
+    together = max(
+        statistics.examples / seconds,
+        sum(worker.examples / (seconds - worker.seconds_at_join) for worker in workers),
+    )
+    update = (UPDATE_SECONDS + UPDATE_SECONDS_PER_PARAMETER * spec.table.size) / run.stride
+    rates = [
+        (1 / (usage[name].compute / worker.examples + update), name)
+        for worker in workers
+        if (name := worker.id.name) in usage and worker.examples
+    ]
+    alone, name = max(rates, default=(0.0, ""))
+    if together >= (1 - MIN_GAIN_ALONE) * alone:
+        return None
+    digits = 0 if together >= 10 else 2
+    return (
+        f"the host of {name} would finish this run sooner alone: about {alone:,.{digits}f} "
+        f"examples/s, against {together:,.{digits}f} with {len(workers)} workers"
+    )
