@@ -18,6 +18,7 @@ replicas      compares the rows of a slice's replicas
 replays       compares the weights that backups store and serve with their primary's
 staging       checks the sums that workers send ahead of their pushes
 takeovers     checks how the scheduler treats a worker that lost its microbatches
+scripts       the run of a script, with its own scenarios, faults and invariants
 runner        simulates one seed
 seeds         simulates many seeds in parallel
 mutations     checks that the simulator detects seeded bugs

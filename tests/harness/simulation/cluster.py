@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -21,7 +22,6 @@ from paramserver.errors import NoNode, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.rpc.tcp.liveness import idle_timeout_for
 from paramserver.rpc.wire.handshake import Identity
-from paramserver.training.replica.role import ScriptRole
 from paramserver.training.worker.role import WorkerRole
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.simulation.arithmetic import ArithmeticBackend
@@ -64,7 +64,7 @@ class Member:
         """How many times faster than `Cluster.work` it computes."""
         self.process = Process(name)
         self.peer: Peer | None = None
-        self.role: WorkerRole | ScriptRole | None = None
+        self.role: WorkerRole | None = None
         self.document: StatusStub | None = None
         self.starts = 0
         self.down = False
@@ -76,11 +76,21 @@ class Member:
     def __repr__(self) -> str:
         return f"<Member {self.name}, start {self.starts}: {self.process}>"
 
-    def start(self) -> None:
-        """Start the peer, and restart it whenever it exits with an error."""
-        self.process = Process(self.name)
+    def new_process(self) -> Process:
+        """Replace `process` with a new one, and return that."""
+        self.process = self._cluster.context.run(Process, self.name)
         self.process.work = self._cluster.work / self.speed
         self.process.disk = self._cluster.disk
+        return self.process
+
+    def network(self, identity: Identity) -> SimulatedNetwork:
+        """Return the network of the current process."""
+        idle_timeout = idle_timeout_for(self._cluster.config.cluster.timeout)
+        return SimulatedNetwork(self._cluster.fabric, self.process, identity, idle_timeout)
+
+    def start(self) -> None:
+        """Start the peer, and restart it whenever it exits with an error."""
+        self.new_process()
         self._ended = asyncio.Event()
         self.down = False
         loop = self._cluster.fabric.loop
@@ -103,15 +113,11 @@ class Member:
                 return
 
     async def _serve(self, peer: Peer, ended: asyncio.Event) -> None:
-        if self._cluster.script is not None and isinstance(self.role, ScriptRole):
-            work = self._cluster.script(self.role)
-        elif self._cluster.service is not None and self.shard:
-            work = self._cluster.service(self, peer)
-        else:
+        if self._cluster.service is None or not self.shard:
             await ended.wait()
             return
         async with asyncio.TaskGroup() as group:
-            service = group.create_task(work)
+            service = group.create_task(self._cluster.service(self, peer))
             await ended.wait()
             service.cancel()
 
@@ -141,7 +147,7 @@ class Member:
         return "killed" if task.cancelled() else task.result()
 
     def _create_peer(self) -> Peer:
-        cluster, process = self._cluster, self.process
+        cluster = self._cluster
         loop = cluster.fabric.loop
         me = new_identity(self.name)
 
@@ -151,7 +157,7 @@ class Member:
 
         if self.worker:
             backend = ArithmeticBackend(max_subtree=(1, 2, 64)[sum(self.name.encode()) % 3])
-            self.role = ScriptRole("run") if cluster.script else WorkerRole(backend)
+            self.role = WorkerRole(backend)
         self.peer = Peer(
             cluster.config_of(self.name),
             me,
@@ -161,12 +167,7 @@ class Member:
             join=cluster.address if self is not cluster.host else None,
             candidate=self.candidate or self.shard,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
-            network=SimulatedNetwork(
-                cluster.fabric,
-                process,
-                Identity(cluster.config.cluster.name, *me),
-                idle_timeout_for(cluster.config.cluster.timeout),
-            ),
+            network=self.network(Identity(cluster.config.cluster.name, *me)),
             clock=loop.time,
             open_page=show,
             storage=cluster.storage if self.shard else None,
@@ -185,6 +186,13 @@ class Member:
         self._cluster.fabric.loop.thaw(self.process)
         self._ended.set()
         await asyncio.wait(self._tasks)
+
+    async def terminate(self) -> None:
+        """Drain the peer and shut it down, as after SIGTERM."""
+        assert self.peer is not None
+        loop = self._cluster.fabric.loop
+        await loop.create_task(self.peer.drain(), context=self.process.context.copy())
+        await self.leave()
 
     def crash(self, *, silently: bool) -> None:
         """Kill the peer; ``silently`` simulates a machine failure, which resets no connection."""
@@ -223,6 +231,8 @@ class Cluster:
         shard_memory: int | None = None,
     ) -> None:
         self.fabric = fabric
+        self.context = copy_context()
+        """The context variables that each new process inherits."""
         self.work = work
         self.disk = MAX_WORK
         """Maximum seconds per call to a disk."""
@@ -240,8 +250,6 @@ class Cluster:
         """The disk on which the host remembers the cluster's ID."""
         self.service: Callable[[Member, Peer], Coroutine[None, None, None]] | None = None
         """Runs beside each shard's peer."""
-        self.script: Callable[[ScriptRole], Coroutine[None, None, None]] | None = None
-        """If set, each worker executes it instead of training a recipe."""
         self.host_port = 0
         """A fixed port lets the host restart at the same address."""
         self.first_map = b""

@@ -156,13 +156,12 @@ async def _crash(cluster: Cluster, fault: Fault) -> None:
 async def _terminate(cluster: Cluster, fault: Fault) -> None:
     """Drain and restart a peer, as after SIGTERM. If it has a last replica, that stops the run."""
     member = cluster.member(fault.target)
-    process, peer = member.process, member.peer
+    peer = member.peer
     if member.down or peer is None or peer._drain is None:
         return
     member.down = True
     try:
-        await cluster.fabric.loop.create_task(peer.drain(), context=process.context.copy())
-        await member.leave()
+        await member.terminate()
         await asyncio.sleep(fault.seconds)
     finally:
         member.crash(silently=False)

@@ -115,7 +115,7 @@ class _Future(_Ordered, asyncio.Future[Any]):
 
 
 class _Task(_Ordered, asyncio.Task[Any]):
-    pass
+    process: Process | None
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
@@ -211,6 +211,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         order = next(self._order)
         created = _Task.__new__(_Task)
         created.order = order  # asyncio puts the task into a set at once
+        created.process = _process.get() if context is None else context.get(_process)
         created.__init__(coro, loop=self, name=name or f"task-{order}", context=context)  # type: ignore[misc]
         return created
 
@@ -265,6 +266,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def running(self) -> Process:
         """Return the currently running process."""
         return _process.get() or self.default_process
+
+    def tasks_of(self, process: Process) -> list[asyncio.Task[Any]]:
+        """Return the unfinished tasks of a process, the oldest first."""
+        tasks = sorted(asyncio.all_tasks(self), key=hash)
+        return [task for task in tasks if isinstance(task, _Task) and task.process is process]
 
     def arrive(
         self, when: float, process: Process, callback: Callable[..., object], *args: Any

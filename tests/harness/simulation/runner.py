@@ -45,8 +45,9 @@ from tests.harness.simulation.replicas import ReplicaChecker
 from tests.harness.simulation.row_edits import RowEditScenario, run_row_edit_scenario
 from tests.harness.simulation.rows import small_limits
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT, Scenario, generate_scenario
-from tests.harness.simulation.script_scenario import ScriptScenario
-from tests.harness.simulation.scripts import run_script_scenario
+from tests.harness.simulation.scripts.operating_system import simulated_system
+from tests.harness.simulation.scripts.run import run_script_scenario
+from tests.harness.simulation.scripts.scenario import ScriptScenario
 from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
 from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
@@ -181,6 +182,8 @@ def simulate_scenario(
             if scenario.spec.diloco is not None:
                 ledger = Ledger(scenario.spec, loop.violations.append, events)
                 observers.enter_context(ledger.installed())
+        if isinstance(scenario, ScriptScenario):
+            observers.enter_context(simulated_system(loop, Path(directory)))
         observers.enter_context(ReplayChecker(seed, loop.violations.append, events).installed())
         observers.enter_context(StagingChecker(loop.violations.append, events).installed())
         try:

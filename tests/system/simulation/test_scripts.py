@@ -17,10 +17,16 @@ from paramserver.scheduler.messages import Directive, SetWorkerEnabled
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate, simulate_scenario
-from tests.harness.simulation.script_scenario import ALWAYS, MID_EPOCH, ScriptScenario, script_spec
-from tests.harness.simulation.scripts import ScriptRun, State
+from tests.harness.simulation.scripts.run import ScriptRun
+from tests.harness.simulation.scripts.scenario import (
+    ALWAYS,
+    MID_EPOCH,
+    SHARD,
+    WORKER,
+    ScriptScenario,
+)
+from tests.harness.simulation.scripts.script import State
 
-SHARD, WORKER = (True, False), (False, True)
 Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
 
 
@@ -38,13 +44,17 @@ def test_invariants_hold_under_random_faults(seeds: range) -> None:
     assert {result.seed: result.failure for result in results if result.failure} == {}
 
 
+def test_seed_determines_every_event() -> None:
+    assert simulate(4, scripts=True).digest == simulate(4, scripts=True).digest
+
+
 def train(disturb: Disturbance, workers: int = 2, steps: int = 4, **changes: Any) -> ScriptRun:
     """Run a script that awaits ``disturb`` before each collective, which may return another label."""
-    elastic, runs = changes.pop("elastic", False), []
-    spec = script_spec(
-        2, min_workers=workers, timeout=2.0, recovery_timeout=3.0, elastic_microbatches=elastic
+    runs = []
+    members = (SHARD, *[WORKER] * workers)
+    scenario = ScriptScenario(
+        members, steps, 0.01, min_workers=workers, recovery_timeout=3.0, limits=()
     )
-    scenario = ScriptScenario((SHARD, *[WORKER] * workers), spec, steps, 0.01, limits=())
 
     async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
         runs.append(run)
@@ -66,7 +76,7 @@ def messages(run: ScriptRun) -> str:
 
 def test_worker_that_takes_another_path_is_told_both_places() -> None:
     async def diverge(run: ScriptRun, replica: ScriptReplica, step: int) -> str | None:
-        if step != 2 or replica.is_main:
+        if step != 2 or replica.is_main or run.expelled:
             return None
         run.expelled.add(run.loop.running().name)
         return "a detour"
@@ -75,7 +85,7 @@ def test_worker_that_takes_another_path_is_told_both_places() -> None:
     (error,) = run.errors.values()
     assert "is at a detour" in error
     assert "is at step 2" in error
-    assert "diverged" in messages(run)
+    assert "diverged" in str(run.results[0].error)
 
 
 @pytest.mark.parametrize(("seconds", "is_evicted"), [(5, False), (35, True)])
@@ -124,7 +134,7 @@ def test_shares_follow_lasting_differences_of_speed(
         if replica.merged:  # a worker then sends one sum
             assert [replica.merged[i] for i in replica.share(len(replica.merged))] in ([own], [])
 
-    train(watch, steps=12, work=1.0, speeds=speeds, hosts=tuple(hosts), elastic=True)
+    train(watch, steps=12, work=1.0, speeds=speeds, hosts=tuple(hosts), microbatches=None)
     assert [last["peer-2"], last["peer-1"]] == shares
 
 
@@ -143,34 +153,32 @@ def test_disabled_worker_stays_a_replica_without_microbatches() -> None:
 
 
 @pytest.mark.parametrize("status", ["done", "stopped"])
-def test_run_ends_although_its_scheduler_is_lost_as_the_workers_exit(status: str) -> None:
-    script, respond, attempts = ScriptRun._script, SchedulerService._once_committed, []
+def test_run_ends_although_its_shard_is_lost_as_the_workers_exit(status: str) -> None:
+    respond = SchedulerService._once_committed
+    attempts = []
 
     async def kill_shard_on_exit(run: ScriptRun, replica: ScriptReplica) -> None:
-        try:
-            await script(run, replica)
-        except RunEnded as end:
-            if end.detail["status"] == status and not run.faults:
-                attempts.append(run.state and run.state["status"])
-                run.crash("peer-0")
-            raise
+        end = await replica.ended()
+        if isinstance(end, RunEnded) and end.detail["status"] == status and not run.faults:
+            attempts.append(run.state and run.state["status"])
+            run.crash("peer-0")
+
+    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        run.loop.create_task(kill_shard_on_exit(run, replica))  # its process's exit cancels it
 
     async def tell_driver_last(service: SchedulerService, message: object) -> Response:
         if isinstance(message, Directive) and message.finished:
             await asyncio.sleep(0.2)
         return await respond(service, message)
 
-    with (
-        mock.patch.object(ScriptRun, "_script", kill_shard_on_exit),
-        mock.patch.object(SchedulerService, "_once_committed", tell_driver_last),
-    ):
-        run = train(undisturbed, work=0.3, stops_after=1 if status == "stopped" else None)
+    with mock.patch.object(SchedulerService, "_once_committed", tell_driver_last):
+        run = train(watch, work=0.3, stops_after=1 if status == "stopped" else None)
     assert attempts == ["running"]  # the driver had not heard of the end
-    assert run.events["stops"] == (status == "stopped")
+    assert run.events["stopped sessions"] == (status == "stopped")
 
 
 @pytest.mark.parametrize(("delay", "limit"), [(0.0, 4.0), (0.3, 1.0)])
-def test_new_scheduler_finds_a_worker_that_died_before_it_connected(
+def test_worker_that_dies_together_with_the_leader_is_evicted_soon(
     delay: float, limit: float
 ) -> None:
     times: list[float] = []
@@ -179,13 +187,12 @@ def test_new_scheduler_finds_a_worker_that_died_before_it_connected(
         loop, peer = run.loop, run.cluster.host.peer
         times.append(loop.time())
         if step == 3 and not replica.is_main and not run.faults and peer is not None:
-            scheduler = peer.view.map.scheduler("run")
-            assert scheduler is not None
-            run.crash(scheduler.name, seconds=60.0)
+            leader = peer.coordinator.leader()
+            assert leader is not None
+            run.crash(leader.name, seconds=60.0)
             run.crash(loop.running().name, delay, 60.0)
 
-    spec = script_spec(2, min_workers=2, min_shards=2, timeout=10.0)
-    run = train(kill, steps=8, work=0.1, spec=spec, members=(SHARD, SHARD, WORKER, WORKER))
+    run = train(kill, steps=8, work=0.1, timeout=10.0, members=(SHARD, SHARD, WORKER, WORKER))
     assert "was evicted: connection closed" in messages(run)
     assert max(later - earlier for earlier, later in pairwise(times)) < limit
 

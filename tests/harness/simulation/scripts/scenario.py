@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from random import Random
 
-from paramserver.config.spec.run import ScriptRunSpec
-from paramserver.config.spec.slicing import MIN_SLICE_BYTES
-from paramserver.config.spec.table import Compression, TableSpec
+from nodes.frameworks.description import Description
+from nodes.frameworks.settings import ScriptConfig
+from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.scheduler.messages import Place
 from paramserver_kernels.codec import CodecName
 from tests.harness.simulation.faults import KINDS, TERMINATE, Fault
 from tests.harness.simulation.scenario import RECOVERY_TIMEOUT
+from tests.harness.simulation.training import MAX_RESTARTS
 
-EXAMPLES, STEPS_PER_EPOCH = 12, 4
+RUN = "run"
+SCRIPT = "train.py"
+SHARD = (True, False)
+WORKER = (False, True)
+EXAMPLES = 12
+STEPS_PER_EPOCH = 4
 MUCH_LATER = 1.2 * RECOVERY_TIMEOUT
 """The seconds after which a replacement comes too late to be the successor of the main worker."""
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
@@ -21,6 +27,7 @@ CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
 ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
 LIMITS = (
+    ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
     ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
     ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
@@ -35,7 +42,14 @@ class ScriptScenario:
     """A cluster, a script and its faults; the fields are those of `Scenario`.
 
     Attributes:
+        members: `SHARD` or `WORKER` for each peer. A script's shards are processes of their own.
         steps: The script's steps.
+        microbatches: The microbatches of a step, or None if they follow the workers.
+        in_place: True if all workers see the driver's disk. Otherwise each has a working copy.
+        has_rows: True if the script has a sparse table.
+        uses_main: True if the script has code under ``is_main``, which writes a file.
+        claims_main: True if it asks before ``prepare`` whether it is the main worker.
+        kills_claimant: True if the first worker that is granted that claim dies in its set-up.
         interrupts: The step in which a shard dies when only some replicas have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
         spoiled: The places at which a joining worker gets wrong weights.
@@ -47,9 +61,19 @@ class ScriptScenario:
     """
 
     members: tuple[tuple[bool, bool], ...]
-    spec: ScriptRunSpec
     steps: int
     work: float
+    seed: int = 0
+    microbatches: int | None = 2
+    codec: CodecName | None = None
+    min_workers: int = 1
+    timeout: float = 2.0
+    recovery_timeout: float = RECOVERY_TIMEOUT
+    in_place: bool = True
+    has_rows: bool = False
+    uses_main: bool = True
+    claims_main: bool = False
+    kills_claimant: bool = False
     speeds: tuple[int, ...] = ()
     slow: float = 0.0
     lossy: float = 0.0
@@ -72,13 +96,14 @@ class ScriptScenario:
     def generate(cls, seed: int) -> ScriptScenario:
         """Generate the scenario of a seed."""
         rng = Random(seed)
-        members = [(True, rng.random() < 0.3) for _ in range(rng.choice((1, 2, 2, 2)))]
-        members += [(False, True)] * rng.choice((1, 2, 2, 3))
+        members = [SHARD] * rng.choice((1, 2, 2, 2)) + [WORKER] * rng.choice((1, 2, 2, 3, 3, 4))
         names = [f"peer-{index}" for index in range(len(members))]
-        workers = [name for name, (_, worker) in zip(names, members, strict=True) if worker]
-        steps, work = rng.choice((4, 4, 8)), rng.choice((0.005, 0.05, 0.2))
-        timeout, duration = rng.choice((2.0, 4.0)), 0.3 + steps * (work + 0.03)
-        late = [name for name in workers[1:] if name != names[0] and rng.random() < 0.25]
+        workers = names[members.count(SHARD) :]
+        steps = rng.choice((4, 4, 8))
+        work = rng.choice((0.005, 0.05, 0.2))
+        timeout = rng.choice((2.0, 4.0))
+        duration = 0.6 + steps * (work + 0.03)
+        late = [name for name in workers[1:] if rng.random() < 0.25]
         faults: list[Fault] = []
         for _ in range(rng.choice((0, 1, 1, 2, 2, 3))):
             at = rng.uniform(0.1, duration)
@@ -91,40 +116,34 @@ class ScriptScenario:
         if rng.random() < 0.1:  # all workers die, or leave
             kind, at = rng.choice(("crash", TERMINATE)), rng.uniform(0.1, duration)
             faults += [Fault(kind, at, rng.uniform(0.1, 2.0), name, name) for name in workers]
-        spec = script_spec(
-            rng.randint(1, len(workers) + 2),
-            CODECS[seed // 4 % len(CODECS)] if seed % 4 == 3 else None,
-            seed=seed,
-            elastic_microbatches=rng.random() < 0.3,
-            min_workers=rng.randint(1, len(workers) - len(late)),
-            min_shards=sum(
-                shard and name not in late for name, (shard, _) in zip(names, members, strict=True)
-            ),
-            timeout=timeout,
-        )
         interrupts = rng.randrange(1, steps) if rng.random() < 0.25 else None
         scenario = cls(
             tuple(members),
-            spec,
             steps,
             work,
-            tuple(rng.choice((1, 1, 3)) for _ in members),
-            rng.choice((0.0, 0.02, 0.1)),
-            rng.choice((0.0, 0.0, 0.003)),
-            rng.choice((1, 2, 2, 3)),
-            tuple(sorted(faults, key=lambda fault: fault.at)),
-            tuple((rng.uniform(0.2, duration), name) for name in late),
-            rng.randrange(steps) if rng.random() < 0.1 else None,
-            interrupts,
-            rng.random() < 0.05,
-            LIMITS if interrupts is None else LIMITS[:-2],
+            seed,
+            microbatches=rng.randint(1, len(workers) + 2) if rng.random() < 0.7 else None,
+            codec=CODECS[seed // 4 % len(CODECS)] if seed % 4 == 3 else None,
+            min_workers=rng.randint(1, len(workers) - len(late)),
+            timeout=timeout,
+            in_place=rng.random() < 0.4,
+            speeds=tuple(rng.choice((1, 1, 3)) for _ in members),
+            slow=rng.choice((0.0, 0.02, 0.1)),
+            lossy=rng.choice((0.0, 0.0, 0.003)),
+            replicas=rng.choice((1, 2, 2, 3)),
+            faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+            joins=tuple((rng.uniform(0.2, duration), name) for name in late),
+            stops_after=rng.randrange(steps) if rng.random() < 0.1 else None,
+            interrupts=interrupts,
+            kills_last_main=rng.random() < 0.05,
+            limits=LIMITS if interrupts is None else LIMITS[:-2],
         )
         return scenario._with_newcomers(rng) if rng.random() < 0.5 else scenario
 
     def _with_newcomers(self, rng: Random) -> ScriptScenario:
         """Add failed admissions, successors and rollbacks, in a run that lasts long enough for them."""
         steps = 3 * STEPS_PER_EPOCH
-        has_survivor = (True, True) not in self.members and self.members.count((False, True)) > 1
+        has_survivor = self.members.count(WORKER) > 1
         return replace(
             self,
             steps=steps,
@@ -137,33 +156,42 @@ class ScriptScenario:
             orphans_newcomer=rng.random() < 0.2,
         )
 
-    def __str__(self) -> str:
-        roles = "".join({(1, 1): "b", (1, 0): "s", (0, 1): "w"}[member] for member in self.members)
-        return (
-            f"script {roles}, {self.steps} steps of {self.spec.microbatches} microbatches, "
-            f"timeout {self.spec.timeout}, work {self.work}, {self.replicas} replicas, slow "
-            f"{self.slow}, lossy {self.lossy}, stops after {self.stops_after}, interrupts "
-            f"{self.interrupts}, joins {self.joins}, spoiled {self.spoiled}, main set-up "
-            f"{self.main_setup}, kills main in {self.kills_main_in}, rolls back in "
-            f"{self.rolls_back_in}: {'; '.join(map(str, self.faults))}"
+    def settings(self) -> ScriptConfig:
+        """Return the settings of ``paramserver run``."""
+        density = {"top_k_density": 0.1} if self.codec == "top_k" else {}
+        return ScriptConfig.model_validate(
+            {
+                "seed": self.seed,
+                "train": {
+                    "microbatches": self.microbatches,
+                    "compression": self.codec,
+                    **density,
+                    "max_restarts": MAX_RESTARTS,
+                },
+                "cluster": {
+                    "timeout": self.timeout,
+                    "recovery_timeout": self.recovery_timeout,
+                    "replicas": self.replicas,
+                },
+                "checkpoint": {"every": 0.3, "keep": 2},
+                "project": {"in_place": self.in_place},
+            }
         )
 
+    def description(self) -> Description:
+        """Return what the script tells the driver in ``prepare``."""
+        if not self.has_rows:
+            return Description(framework="simulation")
+        optimizer = SparseOptimizer(name="sgd", learning_rate=1.0)
+        rows = RowsSpec(dim=1, optimizer=optimizer, init_scale=0.0)
+        return Description(framework="simulation", rows={"counts": rows}, row_slices=2)
 
-def script_spec(
-    microbatches: int, codec: CodecName | None = None, **settings: object
-) -> ScriptRunSpec:
-    """Return the specification of a script's run."""
-    table = TableSpec(
-        size=MIN_SLICE_BYTES,
-        consistency="bsp",
-        microbatches=microbatches,
-        min_slice_bytes=MIN_SLICE_BYTES,
-        compression=codec and Compression(codec=codec, density=0.1),
-    )
-    fixed = {
-        "name": "run",
-        "microbatches": microbatches,
-        "compression": table.compression,
-        "table": table,
-    }
-    return ScriptRunSpec.model_validate({**fixed, "recovery_timeout": RECOVERY_TIMEOUT, **settings})
+    def __str__(self) -> str:
+        roles = "".join("s" if member == SHARD else "w" for member in self.members)
+        settings = [
+            f"{field.name} {getattr(self, field.name)}"
+            for field in fields(self)
+            if field.name not in ("members", "seed", "faults", "limits")
+            and getattr(self, field.name) != field.default
+        ]
+        return f"script {roles}, {', '.join(settings)}: {'; '.join(map(str, self.faults))}"

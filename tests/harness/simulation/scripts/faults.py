@@ -1,0 +1,88 @@
+"""The faults that strike at a particular point of a script's run, instead of at a random time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from paramserver.training.replica.replica import ScriptReplica
+from tests.harness.simulation.scripts.worker import WorkerProcess
+
+if TYPE_CHECKING:
+    from tests.harness.simulation.scripts.run import ScriptRun
+
+
+class Triggers:
+    """Injects each of these faults of a scenario once. The script says where it is."""
+
+    def __init__(self, run: ScriptRun) -> None:
+        self._run = run
+        self._scenario = run.scenario
+        self._fabric = run.cluster.fabric
+        self._rolled_back: tuple[int, int] | None = None  # the session and the attempt
+        self._withheld: tuple[str, str] | None = None
+
+    def _is_first(self, event: str) -> bool:
+        """Count an event, unless it has already happened."""
+        is_first = not self._run.events[event]
+        self._run.events[event] = 1
+        return is_first
+
+    def in_setup(self, worker: WorkerProcess) -> None:
+        """Kill a worker whose claim of the main role has just been granted."""
+        if self._scenario.kills_claimant and self._is_first("killed claimants"):
+            self._run.crash(worker.name)
+
+    def on_spoiled(self, worker: WorkerProcess) -> None:
+        """Kill all workers that could reveal the wrong weights of a newcomer."""
+        assert worker.replica is not None
+        if self._scenario.orphans_newcomer and self._is_first("orphans"):
+            for peer in worker.replica.members:
+                if peer != worker.replica.me:
+                    self._run.crash(peer.name)
+
+    def rolls_back(self, replica: ScriptReplica, step: int) -> bool:
+        """Return True if the workers must return to the last checkpoint instead of taking a step."""
+        if step != self._scenario.rolls_back_in:
+            return False
+        attempt = (self._run.sessions, replica.spec.attempt)
+        if self._is_first("rollbacks"):
+            self._rolled_back = attempt
+        return attempt == self._rolled_back
+
+    def before_step(self, worker: WorkerProcess, step: int) -> None:
+        """Kill the main worker."""
+        assert worker.replica is not None
+        scenario = self._scenario
+        is_main = worker.replica.is_main
+        if is_main and step == scenario.kills_main_in and self._is_first("killed main workers"):
+            self._run.crash(worker.name, seconds=scenario.replaced_after)
+
+    def at_end(self, worker: WorkerProcess) -> None:
+        """Kill the main worker in the code that only it runs after the last step."""
+        if self._scenario.kills_last_main and self._is_first("interrupted ends"):
+            self._run.crash(worker.name)
+
+    def before_collective(self, worker: WorkerProcess, step: int) -> None:
+        """Hold back for a second what a shard sends to a worker."""
+        assert worker.replica is not None
+        if step != self._scenario.interrupts or worker.replica.is_main:
+            return
+        if self._is_first("withheld totals"):
+            loop = self._run.loop
+            shards = [peer.name for peer in self._run.peers if peer.shard]
+            self._withheld = (loop.random.choice(shards), worker.name)
+            self._fabric.silent.add(self._withheld)
+            context = loop.default_process.context.copy()
+            loop.call_later(1.0, self._fabric.heal, self._withheld, context=context)
+
+    def after_collective(self, worker: WorkerProcess, workers: list[str]) -> None:
+        """Kill the shard whose totals one of the ``workers`` lacks, and perhaps a third worker."""
+        if self._withheld is None:
+            return
+        shard, lacking = self._withheld
+        self._withheld = None
+        self._run.events["interrupted totals"] += worker.name != lacking
+        self._fabric.cut(shard, lacking)
+        others = [name for name in workers if name not in (worker.name, lacking)]
+        for name in (shard, *others[:1]):
+            self._run.crash(name)

@@ -1,0 +1,296 @@
+"""The script that the simulated workers execute. It calls its `Group` as the user's ``Run`` does.
+
+Each collective has arrays of three kinds. Integer gradients depend on the script's state, and their
+total is known exactly. Large and small floats reveal the order of the additions. Noise differs each
+time that a part is computed, like dropout with an unseeded generator; the replicas add its total to
+their state, and compare that state in the next collective. In some runs, each step also has a
+compressed collective, whose total they compare in the same way.
+
+Some newcomers start with wrong weights, which they notice before their first step. If such a worker
+ever became the source of a state, the final weights would show it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+import zlib
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from itertools import accumulate
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from nodes.errors import NotAdmitted
+from paramserver.base.arrays import Floats
+from paramserver.base.spans import Span
+from paramserver.config.spec.reduction import children
+from paramserver.config.spec.rows import RowBlock, keys_of
+from paramserver.scheduler.messages import Place
+from paramserver.training.replica.interface import StepSummary, Total
+from paramserver.training.replica.replica import ScriptReplica
+from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
+from tests.harness.simulation.scripts.threads import sleep, wait_for
+from tests.harness.simulation.scripts.worker import WorkerProcess
+
+if TYPE_CHECKING:
+    from tests.harness.simulation.scripts.run import ScriptRun
+
+LATEST_FILE = "latest.json"
+"""The file that the main worker overwrites after each step, and at the script's end."""
+KEYS = np.sort(keys_of(np.arange(8)))
+"""The rows of the sparse table. Each step adds 1 to all of them."""
+
+
+@dataclass(slots=True)
+class State:
+    """A script's state: a hash of all exact totals, one of all noise, and its last boundary."""
+
+    step: int = 0
+    weights: int = 0
+    noise: int = 0
+    place: Place = "prepare"
+
+
+def sizes_of(seed: int, step: int) -> Iterator[tuple[int, int, int, int, int]]:
+    """Yield the sizes of the integers, an unused array, floats, noise and a rare array."""
+    rng = Random(seed * 1000 + step)
+    for _ in range(rng.choice((1, 1, 2))):
+        yield rng.choice((1, 7, 40)), rng.choice((0, 0, 30)), 5, rng.choice((1, 20)), 9
+
+
+def integers(weights: int, examples: Span, size: int) -> Floats:
+    """Return the exact gradient of some examples."""
+    grid = np.arange(examples.start + 1, examples.stop + 1)[:, None] * np.arange(1, size + 1)
+    return np.asarray(((grid + weights) % 251).sum(0), np.float32)
+
+
+def floats(parts: Span) -> Floats:
+    """Return the sum of some parts' floats, which is different in any other order."""
+    if len(parts) == 1:
+        return np.roll(np.array([1e8, 1, -1e8, 3, 0.1], np.float32), parts.start)
+    left, right = children(parts)
+    return floats(left) + floats(right)
+
+
+def expected_weights(seed: int, steps: int) -> int:
+    """Return the weights that one undisturbed process would reach."""
+    weights = 0
+    for step in range(steps):
+        for sizes in sizes_of(seed, step):
+            weights = zlib.crc32(integers(weights, Span(0, EXAMPLES), sizes[0]).tobytes(), weights)
+    return weights
+
+
+def export_model(state: Path, model: Path) -> None:
+    """Write a safetensors file without tensors, whose metadata is the state."""
+    header = json.dumps({"__metadata__": {"state": state.read_text()}}).encode()
+    model.write_bytes(len(header).to_bytes(8, "little") + header)
+
+
+class Script:
+    """One execution of the script, on the main thread of ``worker``."""
+
+    def __init__(self, run: ScriptRun, worker: WorkerProcess) -> None:
+        assert worker.group is not None
+        self._run = run
+        self._worker = worker
+        self._group = worker.group
+        self._scenario = run.scenario
+        self._random = run.loop.random
+        self._fail = run.loop.violations.append
+        self._state = State()
+        self._has_setup = True
+
+    @property
+    def _replica(self) -> ScriptReplica:
+        assert self._worker.replica is not None
+        return self._worker.replica
+
+    def execute(self) -> None:
+        """Run the script from its top to its end."""
+        self._prepare()
+        state = self._state
+        while True:
+            if state.place == "loop_end":
+                self._close_epoch()
+            if state.step == self._scenario.steps:
+                break
+            if state.place in ("prepare", "loop_end"):
+                self._pass_boundary("epoch_start")
+            self._step()
+            self._pass_boundary("step" if state.step % STEPS_PER_EPOCH else "loop_end")
+        if self._is_main():
+            self._run.triggers.at_end(self._worker)
+            self._compute()
+            self._write_latest(state.step + 1)
+            self._run.ends += 1
+        state.place = "step"  # whoever starts from this state skips the closing code
+
+    def _prepare(self) -> None:
+        """Join the run, and run the main worker's set-up before or after that."""
+        group = self._group
+        scenario = self._scenario
+        if scenario.claims_main:
+            if group.claim_main():
+                self._run.invariants.on_grant(self._worker)
+                self._run.triggers.in_setup(self._worker)
+            self._set_up()
+        start = group.join(scenario.description())
+        group.at_exit(self._save)
+        group.report_length(scenario.steps, scenario.steps // STEPS_PER_EPOCH)
+        if start is None:
+            self._pass_boundary("prepare")
+        else:
+            self._load(start)
+        if scenario.main_setup and not scenario.claims_main:
+            self._set_up()
+
+    def _set_up(self) -> None:
+        self._group.require_main_setup()
+        self._has_setup = self._group.is_main
+        if self._has_setup:
+            self._run.events["set-ups"] += 1
+            self._compute()
+
+    def _load(self, file: Path) -> None:
+        self._state = State(**json.loads(file.read_text()))
+        self._group.arrive()
+        joined_at = self._worker.peer.standing.joined_at
+        self._run.events["resumes" if len(self._group.members) == 1 else "joins"] += 1
+        if joined_at in self._scenario.spoiled and self._state.step < self._scenario.steps:
+            self._state.weights ^= 1
+            self._run.spoiled.append(self._worker)
+            self._run.triggers.on_spoiled(self._worker)
+
+    def _save(self, file: Path) -> None:
+        file.write_text(json.dumps(asdict(self._state)))
+
+    def _is_main(self) -> bool:
+        if not (self._scenario.uses_main and self._group.is_main):
+            return False
+        if not self._has_setup:
+            self._fail(f"the main worker {self._worker.name} has skipped its set-up")
+        return True
+
+    def _write_latest(self, step: int) -> None:
+        file = self._worker.locate(LATEST_FILE)
+        file.write_text(json.dumps([*self._run.invariants.term_of(self._worker), step]))
+        now = time.time_ns()
+        os.utime(file, ns=(now, now))
+
+    def _pass_boundary(self, place: Place) -> None:
+        self._state.place = place
+        is_last = self._state.step == self._scenario.steps
+        self._group.boundary(self._save, checkpoint=is_last, place=place)
+
+    def _close_epoch(self) -> None:
+        wait_for(self._run.before_closing(self._replica))
+        self._group.report_metrics({"val_f1": 0.5})
+        self._group.report_epoch(self._state.step // STEPS_PER_EPOCH, {"loss": 1.0})
+        if self._is_main():
+            self._run.closed.add(self._state.step)
+
+    def _compute(self, parts: float = 1) -> None:
+        sleep(self._run.loop.running().work * parts * self._random.uniform(0.4, 0.5))
+
+    def _step(self) -> None:
+        group = self._group
+        scenario = self._scenario
+        step = self._state.step
+        if self._run.triggers.rolls_back(self._replica, step):
+            group.roll_back("the simulation rolls back")
+        self._run.triggers.before_step(self._worker, step)
+        if scenario.spoiled:
+            self._check_admission()
+        if scenario.has_rows and (group.pull_rows(step, 0, KEYS, True) != step).any():
+            self._fail(f"{self._worker.name} has read wrong rows in step {step}")
+        if scenario.codec is not None:
+            self._compressed()
+        for sizes in sizes_of(scenario.seed, step):
+            self._collective(sizes)
+        if scenario.has_rows:
+            group.push_rows(step, (RowBlock(KEYS, np.full((len(KEYS), 1), -1, np.float32)),))
+        if self._is_main():
+            self._write_latest(step)
+        group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
+        self._state.step += 1
+        group.confirm()
+
+    def _check_admission(self) -> None:
+        note = repr(self._state).encode()
+        collective = self._group.begin(f"admission in step {self._state.step}", 1, (), note)
+        while not isinstance(total := collective.next(), Total):
+            collective.finish([b""], 0)
+        if note != next(iter(total.workers.values())):
+            raise NotAdmitted("the weights differ")
+
+    def _collective(self, sizes: tuple[int, ...]) -> None:
+        group = self._group
+        state = self._state
+        label = wait_for(self._run.before_collective(self._replica, state))
+        ends = [*accumulate(group.merged or [1] * group.microbatches, initial=0)]
+        parts = len(ends) - 1
+        note = repr(state).encode()
+        edges = [EXAMPLES * end // ends[-1] for end in ends]
+        own = group.share(parts)
+        self._run.triggers.before_collective(self._worker, state.step)
+        collective = group.begin(label, parts, sizes, note)
+        while not isinstance(total := collective.next(), Total):
+            examples = Span(edges[total.start], edges[total.stop])
+            self._run.events["takeovers"] += total.start not in own
+            half = (ends[total.stop] - ends[total.start]) / 2
+            self._compute(half)
+            collective.send(0, integers(state.weights, examples, sizes[0]))
+            collective.send(3, np.full(sizes[3], self._random.random(), np.float32))
+            self._compute(half)
+            collective.send(2, floats(total))
+            if total.stop == parts:
+                collective.send(4, np.ones(sizes[4], np.float32))
+            collective.finish(
+                [b"%d" % i * 9 for i in range(total.start, total.stop)], len(examples)
+            )
+        exact, unused, ordered, noise, rare = total.arrays
+        assert exact is not None and noise is not None  # noqa: PT018
+        checks = {
+            "state": set(total.workers.values()) == {note},
+            "gradient": np.array_equal(exact, integers(state.weights, Span(0, EXAMPLES), sizes[0])),
+            "unused array": unused is None or not unused.any(),
+            "order of additions": ordered is not None and (ordered == floats(Span(0, parts))).all(),
+            "rare array": rare is not None and (rare == 1).all(),
+            "bytes": [*total.parts] == [b"%d" % i * 9 for i in range(parts)],
+        }
+        if wrong := [name for name, is_right in checks.items() if not is_right]:
+            self._fail(f"wrong {wrong[0]} in step {state.step}: {total.workers}")
+        state.weights = zlib.crc32(exact.tobytes(), state.weights)
+        state.noise = zlib.crc32(noise.tobytes(), state.noise)
+        self._run.triggers.after_collective(self._worker, [*total.workers])
+
+    def _compressed(self) -> None:
+        """Add noisy ones. In every third step, they are huge instead, and one is infinite."""
+        state = self._state
+        parts = self._group.microbatches
+        overflows = state.step % 3 == 1
+        self._run.triggers.before_collective(self._worker, state.step)
+        collective = self._group.begin(
+            f"compressed step {state.step}", parts, (800,), stream="ones"
+        )
+        while not isinstance(total := collective.next(), Total):
+            self._compute(len(total) / 2)
+            values = np.linspace(0.99, self._random.uniform(1, 1.01), 800, dtype=np.float32)
+            values *= len(total) * (1e6 if overflows else 1)
+            values[0] = np.inf if overflows and total.start == 0 else values[0]
+            collective.send(0, values)
+            collective.finish([b""] * len(total), 0)
+        (summed,) = total.arrays
+        assert summed is not None
+        error = np.abs(summed / parts - 1).max()
+        limit = 100 if self._scenario.codec == "top_k" else 0.5
+        if not (summed[0] == np.inf if overflows else 0 < error < limit):
+            self._fail(f"a compressed total is off by {error} in step {state.step}")
+        state.noise = zlib.crc32(summed.tobytes(), state.noise)
+        self._run.triggers.after_collective(self._worker, [*total.workers])
