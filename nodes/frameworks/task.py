@@ -119,7 +119,7 @@ class ScriptTask:
             return None
         count = pluralize(workers, "microbatch", "microbatches")
         return (
-            f"BatchNorm or InstanceNorm keeps each step at {count}, so an added worker is only a "
+            f"BatchNorm keeps each step at {count}, so an added worker is only a "
             "spare: to use up to N workers, start with --microbatches N"
         )
 

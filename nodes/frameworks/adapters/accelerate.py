@@ -19,11 +19,12 @@ from accelerate.utils import parse_flag_from_env, send_to_device
 
 from nodes.frameworks.adapters import files
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
-from nodes.frameworks.loop import Batch
+from nodes.frameworks.adapters.run import AdapterRun
+from nodes.frameworks.loop import AdapterOptions, Batch
 from nodes.frameworks.loop.run import IsMain, Iterations
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
-from nodes.frameworks.torch.run import TorchRun, prepare
+from nodes.frameworks.torch.run import TorchRun
 from nodes.frameworks.torch.state import TORCH
 from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
@@ -139,7 +140,7 @@ class Accelerator(accelerate.Accelerator):
                 raise UserError("a step ends with its epoch: remove sync_with_dataloader=False")
         self._script = script_of(TORCH)
         self._microbatches = microbatches
-        self._run: TorchRun | None = None
+        self._run: AdapterRun | None = None
         self._objects_of_run: list[Any] = []
         self._registered: list[Any] = []
         self._loader_epochs: _LoaderEpochs
@@ -179,16 +180,19 @@ class Accelerator(accelerate.Accelerator):
         accumulates = self.gradient_accumulation_steps > 1
         self._objects_of_run = objects
         self._loader_epochs = _LoaderEpochs(prepared.loaders)
-        self._run = prepare(
+        options = AdapterOptions(
+            splits_batches=not accumulates,
+            falls_back_to_whole_batches=True,
+            split_remedy=_SPLIT_REMEDY,
+            repeat_remedy=_REPEAT_REMEDY,
+        )
+        self._run = AdapterRun(
             *objects,
             self._loader_epochs,
             Attributes(self.project_configuration),  # which counts the calls of `save_state`
+            options=options,
             microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
         )
-        self._run._splits_batches = not accumulates
-        self._run._falls_back_to_whole_batches = True
-        self._run._split_remedy = _SPLIT_REMEDY
-        self._run._repeat_remedy = _REPEAT_REMEDY
         return self._run
 
     # The training loop
@@ -264,7 +268,7 @@ class Accelerator(accelerate.Accelerator):
         Raises:
             UserError: It is called outside the loop over a step of `steps`.
         """
-        if self._run is None or self._run._microbatch is None or not self._in_step:
+        if self._run is None or not self._run.in_microbatch or not self._in_step:
             raise UserError(_PORT_THE_LOOP)
         if self.gradient_accumulation_steps > 1:
             # As in accelerate, all batches count alike, whatever their sizes.
@@ -278,7 +282,7 @@ class Accelerator(accelerate.Accelerator):
         super().unscale_gradients(optimizer)
 
     def _refuse_in_microbatch(self, action: str) -> None:
-        if self._run is not None and self._run._microbatch is not None:
+        if self._run is not None and self._run.in_microbatch:
             raise UserError(
                 f"{action} after `for batch in step:`, which a worker executes any number of times"
             )
@@ -317,8 +321,8 @@ class Accelerator(accelerate.Accelerator):
 
     def set_trigger(self) -> None:
         """Make the next `check_trigger` return True in all workers. A probe's call is ignored."""
-        microbatch = self._run._microbatch if self._run is not None else None
-        if microbatch is None or not microbatch.is_probe:
+        run = self._run
+        if run is None or not (run.in_microbatch and run.microbatch.is_probe):
             super().set_trigger()
 
     def check_trigger(self) -> bool:

@@ -4,6 +4,7 @@ The part of the loop that does not depend on the framework is in `nodes.framewor
 imports neither optax nor Flax: their objects are pytrees, and it knows Flax NNX's by their methods.
 
 - `run` has `prepare` and `JaxRun`, which the script calls. Start reading there.
+- `backend` gives the run access to the script's models and optimizers.
 - `gradients` adds up the gradients of a step's microbatches.
 - `variables` combines what the microbatches do to batch statistics, metrics and random streams.
 - `state` converts arrays and pytrees for joining workers and checkpoints.

@@ -5,7 +5,9 @@ microbatches differs between the workers. When that loop ends, each of them has 
 gradient and metrics, so the rest of the script runs as it would in one process.
 
 - `run` has `Run`, the base class of the objects that ``prepare`` returns. Start reading there.
-- `base` has the part of `Run` that concerns a single step, and the methods that a framework provides.
+- `backend` has what a framework provides, and the options of an adapter.
+- `context` tracks where the script is within a step, and `phase` has the saved state of a `Run`.
+- `splitting` divides a step into microbatches.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
 - `body` executes that loop's body, also as a probe, whose result `measurements` summarizes.
 - `checks` and `split_check` verify with probes that a step does not depend on the workers.
@@ -16,17 +18,17 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
 """
 
-from nodes.frameworks.loop.base import ModelTensors
+from nodes.frameworks.loop.backend import AdapterOptions, Backend, ModelTensors
 from nodes.frameworks.loop.batch import Batch
-from nodes.frameworks.loop.body import Body
 from nodes.frameworks.loop.measurements import ROUNDING
 from nodes.frameworks.loop.run import Run, check_sizes
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 
 __all__ = [
     "ROUNDING",
+    "AdapterOptions",
+    "Backend",
     "Batch",
-    "Body",
     "Gradients",
     "Microbatch",
     "ModelTensors",

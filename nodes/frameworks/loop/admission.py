@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from nodes.errors import NotAdmitted
 from nodes.frameworks.data import Part, Probe, StepExamples
 from nodes.frameworks.loop.body import Body
+from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.drift import is_due
 from nodes.frameworks.loop.measurements import Measurement, difference, tolerance
 from nodes.frameworks.loop.workers import oldest
@@ -57,13 +58,16 @@ def compare_if_due(body: Body, examples: StepExamples, place: str) -> Iterator[A
     Raises:
         NotAdmitted: This worker does not reproduce the oldest one.
     """
-    run, script = body.run, body.run._script
+    context = body.context
+    script = body.context.script
     # Within a round of DiLoCo, the workers have different models.
-    is_repeated = not run._takes_local_steps and (is_due(run.step) or not script.loops[-1].index)
-    is_required = script.has_newcomers and not (run._takes_local_steps and run._passes)
+    is_repeated = not script.takes_local_steps and (
+        is_due(context.step) or not script.loops[-1].index
+    )
+    is_required = script.has_newcomers and not (script.takes_local_steps and context.passes)
     if script.workers.is_alone or not (is_required or is_repeated):
         return
-    label = f"the admission check at {place} in step {run.step}"
+    label = f"the admission check at {place} in step {context.step}"
     has_time = is_required or script.budget.allows("admission", script.admission_seconds)
     own = _Offer(script.workers.joined_at, has_time, script.kind, body.pieces()[0].stop)
     offers: dict[str, _Offer] = script.exchange(label, own)
@@ -80,7 +84,7 @@ def compare_if_due(body: Body, examples: StepExamples, place: str) -> Iterator[A
     if (name := script.group.name) in findings:
         advice = suspects.advice(variables.get(reference, {}), variables[name])
         raise NotAdmitted(
-            f"{name} does not reproduce step {run.step} of {reference}: {findings[name]}{advice}"
+            f"{name} does not reproduce step {context.step} of {reference}: {findings[name]}{advice}"
         )
     for name in findings:
         script.workers.warn_of_earlier_steps(name, offers[name].joined_at)
@@ -90,8 +94,9 @@ def _compare(
     body: Body, examples: StepExamples, label: str, offers: dict[str, _Offer]
 ) -> Generator[Any, None, tuple[str, dict[str, str]]]:
     """Return the oldest worker, and what is wrong with each worker that differs from it."""
-    run, script = body.run, body.run._script
-    seed = run._seed("admission", run.step)
+    context = body.context
+    script = body.context.script
+    seed = context.phase.derive_seed("admission", context.step)
     part = Part(0, min(offer.examples for offer in offers.values()), seed)
     # Different kinds of device draw different random numbers from one seed.
     is_mixed = len({offer.kind for offer in offers.values()}) > 1
@@ -128,3 +133,27 @@ def _find_difference(expected: _Result, found: _Result, noise: float) -> str:
     if (distance := difference(*pair)) > tolerance(*pair, noise=noise):
         return f"the loss or gradient of the same microbatch differs by {distance:.1%}"
     return ""
+
+
+def note_examples(context: StepContext, examples: StepExamples | None) -> Any:
+    """Return what `compare_examples` needs from this worker, if ``examples`` are compared."""
+    if examples is None:
+        return None
+    return context.script.workers.joined_at, examples.probe(context.phase.derive_seed("probe"))
+
+
+def compare_examples(context: StepContext, notes: dict[str, Any]) -> bool:
+    """Return False if a worker has loaded other examples, and leaves; see `Workers.settle`."""
+    if not all(notes.values()):
+        return True
+    joined = {name: joined_at for name, (joined_at, _) in notes.items()}
+    first = oldest(joined)
+    others = [name for name, (_, probe) in notes.items() if not probe.matches(notes[first][1])]
+    for name in others:
+        reason = (
+            f"{name} and {first} have loaded different examples for step {context.step}: give all "
+            "workers the same files, draw from the global random generators, and call "
+            "run.barrier() first if the main worker alone has drawn from them"
+        )
+        context.script.workers.settle(joined, first, name, reason)
+    return not others

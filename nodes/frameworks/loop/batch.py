@@ -11,16 +11,18 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
-from nodes.frameworks.loop.admission import compare_if_due
-from nodes.frameworks.loop.base import RunBase
+from nodes.frameworks.loop.admission import compare_examples, compare_if_due, note_examples
 from nodes.frameworks.loop.body import Body
 from nodes.frameworks.loop.checks import LoopChecks
+from nodes.frameworks.loop.context import StepContext
+from nodes.frameworks.loop.phase import LoopHistory
 from nodes.frameworks.loop.rounds import LocalRounds
 from nodes.frameworks.loop.sums import (
     Gradients,
@@ -78,22 +80,24 @@ class Batch:
 
     def __init__(
         self,
-        run: RunBase,
+        context: StepContext,
         examples: StepExamples,
         rounds: LocalRounds | None,
         *,
         compares_content: bool,
     ) -> None:
-        self.index = run._script.loops[-1].index
+        self.index = context.script.loops[-1].index
         self.size = examples.count
-        self._body = Body(run, examples)
+        self._body = Body(context, examples)
         self.sizes = self._body.sizes
         self.outputs: list[Any] = []
         self.counts: list[list[float]] = []
-        self._run, self._script, self._examples = run, run._script, examples
+        self._context = context
+        self._script = context.script
+        self._examples = examples
         self._compares_content = compares_content
         self._rounds = rounds
-        self._step = run.step
+        self._step = context.step
         self._metrics: dict[str, float] | None = None
 
     @property
@@ -102,7 +106,7 @@ class Batch:
 
         In DiLoCo, it and `metrics` are the means of all workers over the last round.
         """
-        return self._run._scalar(self.metrics["loss"])
+        return self._context.backend.scalar(self.metrics["loss"])
 
     @property
     def metrics(self) -> Mapping[str, float]:
@@ -137,28 +141,29 @@ class Batch:
             count: Counts something in a microbatch, such as its tokens. The totals over all workers
                 are stored in `counts` after the probes, and before the first real microbatch.
         """
-        run, self._metrics = self._run, None
-        run._begin_microbatches(self._step)
-        yield from run._rehearse(self._body, place)
+        context = self._context
+        self._metrics = None
+        context.begin_microbatches(self._step)
+        yield from context.backend.rehearse((place, context.passes), self._body.probes())
         yield from compare_if_due(self._body, self._examples, place)
-        # What earlier steps have shown about this loop. All workers know the same.
-        known = run._phase["places"].setdefault(
-            place, {"calls": 0, "unit": 1.0, "visits": [], "warned": []}
-        )
-        checks = LoopChecks(self._body, place, known)
+        history = context.phase.loops.setdefault(place, LoopHistory())
+        checks = LoopChecks(self._body, place, history)
         yield from checks.run_if_due()
-        self._spans = run._spans(self.sizes)
+        self._spans = context.splitter.spans(self.sizes)
         if count is not None:  # only now, because the checks may change the parts and the workers
             self.counts = self._add_up(count)
-        parts, gradients, rounds = len(self._spans), run._gradients(), self._rounds
+        parts = len(self._spans)
+        gradients = context.new_gradients()
+        rounds = self._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
         # This factor scales a local step's sums up to the step's.
         whole = self.size / examples if rounds else 1.0
         try:
-            total, records = yield from self._reduce(place, known, parts, own, gradients)
+            total, records = yield from self._reduce(place, history, parts, own, gradients)
             counted = [record for record in records if record.calls] or records
-            weight, unit = sum(record.weight for record in counted), self.size * known["unit"]
+            weight = sum(record.weight for record in counted)
+            unit = self.size * history.unit
             scale = (
                 unit / weight if weight and not any(record.sums for record in records) else whole
             )
@@ -173,10 +178,9 @@ class Batch:
         self._metrics = weighted_means(({name: mean}, terms) for name, (mean, terms) in logged)
         self._metrics["loss"] = loss + whole * sum(r.sums for r in records)
         if weight:  # a power of two, so that scaling by it is exact
-            known["unit"] = 2.0 ** max(round(math.log2(weight / examples)), 0)
-        if known["calls"] >= 0:
-            known["calls"] = max(known["calls"], *(record.calls for record in records))
-        run._end_microbatches(self.size, self._metrics)
+            history.unit = 2.0 ** max(round(math.log2(weight / examples)), 0)
+        history.calls = max(history.calls, *(record.calls for record in records))
+        context.end_microbatches(self.size, self._metrics)
         if rounds:
             self._metrics = rounds.end_microbatches(
                 place, self._examples, examples, self._metrics, probes=self._compares_content
@@ -188,42 +192,45 @@ class Batch:
     def _reduce(
         self,
         place: str,
-        known: dict[str, Any],
+        history: LoopHistory,
         parts: int,
         own: Sequence[int],
         gradients: Gradients,
     ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
         """Compute the step together with the other workers, until its total is valid."""
-        script, run = self._script, self._run
+        script = self._script
+        context = self._context
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
-        stream = f"{len(script.progress.phases)} {place} {run._passes}"
+        stream = f"{len(script.progress.phases)} {place} {context.passes}"
         for _ in range(MAX_TRIES):
             if self._rounds:
                 collective = LocalGroup().begin(label, len(own), gradients.sizes)
-            elif run._steps_alone:
+            elif context.steps_alone:
                 collective = _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
             else:
                 compared = self._examples if self._compares_content else None
-                note = encode(run._note(compared), script.framework)
+                note = encode(note_examples(context, compared), script.framework)
                 collective = script.group.begin(label, parts, gradients.sizes, note, stream)
-            total = yield from self._compute(collective, known, parts, own, gradients)
+            total = yield from self._compute(collective, history, parts, own, gradients)
             if len(set(total.workers.values())) > 1:
                 notes = {name: decode(one, script.framework) for name, one in total.workers.items()}
-                if not run._compare(notes):
+                if not compare_examples(context, notes):
                     continue  # a worker with other data has left, and its gradient must not count
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)
             ]
             if any(record.is_invalid for record in records):
-                known["calls"] = -1  # this loop's gradients are never again sent early
-            elif run._steps_alone or gradients.expects_overflow or _is_finite(total):
+                history.sends_early = False
+            elif context.steps_alone or gradients.expects_overflow or _is_finite(total):
                 return total, records
-            elif (alone := (yield from self._diagnose(label, known, parts, gradients))) is not None:
+            elif (
+                alone := (yield from self._diagnose(label, history, parts, gradients))
+            ) is not None:
                 return alone, records
         raise NotReady(f"the gradient of step {self._step} is not finite in {MAX_TRIES} tries")
 
     def _diagnose(
-        self, label: str, known: dict[str, Any], parts: int, gradients: Gradients
+        self, label: str, history: LoopHistory, parts: int, gradients: Gradients
     ) -> Generator[Any, None, Total | None]:
         """Find out whether the script or a device has made a gradient NaN or infinite.
 
@@ -232,7 +239,7 @@ class Batch:
         """
         collective = LocalGroup().begin(label, parts, gradients.sizes)
         total = yield from self._compute(
-            collective, known | {"calls": -1}, parts, range(parts), gradients
+            collective, replace(history, sends_early=False), parts, range(parts), gradients
         )
         is_finite_here = _is_finite(total)
         healthy = self._script.exchange(f"the check of {label}", is_finite_here)
@@ -246,7 +253,7 @@ class Batch:
     def _compute(
         self,
         collective: Collective,
-        known: dict[str, Any],
+        history: LoopHistory,
         parts: int,
         indices: Sequence[int],
         gradients: Gradients,
@@ -255,10 +262,12 @@ class Batch:
 
         The collective's parts are the microbatches ``indices`` of the step's ``parts``.
         """
-        run, framework = self._run, self._script.framework
+        context = self._context
+        framework = self._script.framework
+        expected_calls = history.calls if history.sends_early else 0
         while not isinstance(work := next_work(collective), Total):
             pieces = [
-                run._pieces(self._step, self._spans[i], self.sizes)
+                context.splitter.pieces(self._step, self._spans[i], self.sizes)
                 for i in indices[work.start : work.stop]
             ]
             send = partial(gradients.send, collective)
@@ -268,7 +277,7 @@ class Batch:
                 records = []
                 for part in own:
                     done = self._body.microbatch(
-                        part, unit=self.size * known["unit"], expected_calls=max(known["calls"], 0)
+                        part, unit=self.size * history.unit, expected_calls=expected_calls
                     )
                     tree = yield from self._body.execute(self.load(part), done, sums, gradients)
                     records.append(_record(done, tree))
@@ -282,13 +291,14 @@ class Batch:
 
     def _add_up(self, count: Count) -> list[list[float]]:
         """Return the sums of a count over each batch. A worker loads only its own microbatches."""
-        run, framework = self._run, self._script.framework
+        context = self._context
+        framework = self._script.framework
         group = LocalGroup() if self._rounds else self._script.group
         collective = group.begin(f"the count of step {self._step}", len(self._spans), ())
         while not isinstance(work := next_work(collective), Total):
             notes = []
             for span in self._spans[work.start : work.stop]:
-                pieces = run._pieces(self._step, span, self.sizes)
+                pieces = context.splitter.pieces(self._step, span, self.sizes)
                 own = [(self._body.microbatch(one).batch, count(self.load(one))) for one in pieces]
                 notes.append(encode(own, framework))
             collective.finish(notes, 0)

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from itertools import accumulate
 from typing import Any
 
 import xxhash
 
 from nodes.frameworks.data import Part, StepExamples, copy_batch
-from nodes.frameworks.loop.base import RunBase
+from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.measurements import Measurement, Sketch
 from nodes.frameworks.loop.sums import Gradients, Microbatch, SubtreeSum
 
@@ -27,13 +27,13 @@ class Body:
     `execute` and `measure` are generators. The body runs while they yield a microbatch to the script.
 
     Attributes:
-        run: The run.
+        context: The step.
         sizes: See `Batch.sizes`.
         load: Returns the collated examples of a `Part`.
     """
 
-    def __init__(self, run: RunBase, examples: StepExamples) -> None:
-        self.run = run
+    def __init__(self, context: StepContext, examples: StepExamples) -> None:
+        self.context = context
         self.sizes: Sequence[int] = getattr(examples, "counts", [examples.count])
         self.load = examples.load
 
@@ -42,15 +42,19 @@ class Body:
 
         They include the other workers' shares. Checks use them to choose the examples of their probes.
         """
-        run = self.run
-        spans = run._spans(self.sizes)
-        return [part for span in spans for part in run._pieces(run.step, span, self.sizes)]
+        context = self.context
+        spans = context.splitter.spans(self.sizes)
+        return [
+            part
+            for span in spans
+            for part in context.splitter.pieces(context.step, span, self.sizes)
+        ]
 
     def microbatch(self, part: Part, **fields: Any) -> Microbatch:
         """Create the `Microbatch` that will record the loss and metrics of the examples ``part``."""
         examples = part.stop - part.start
         number = min(bisect([*accumulate(self.sizes)], part.start), len(self.sizes) - 1)
-        seed = self.run._seed(part.seed, self.run._passes)
+        seed = self.context.phase.derive_seed(part.seed, self.context.passes)
         fraction = examples / max(self.sizes[number], 1)
         return Microbatch(examples, seed, batch=number, fraction=fraction, **fields)
 
@@ -61,19 +65,16 @@ class Body:
 
         The generator returns the result of `Gradients.stop`.
         """
-        run = self.run
         gradients.start(microbatch, sums)
-        run._microbatch = microbatch
-        try:
-            with (
-                run._script.generators.seeded(microbatch.seed, run._generators),
-                run._probing(microbatch) if microbatch.is_probe else contextlib.nullcontext(),
-            ):
-                yield loaded
-        finally:
-            run._microbatch = None
+        with self.context.computing(microbatch):
+            yield loaded
         microbatch.read_weights()
         return gradients.stop(microbatch, sums)
+
+    def probes(self) -> Iterator[Generator[Any, None, Measurement]]:
+        """Yield a probe for each of the `pieces`. It is executed only if the caller yields from it."""
+        for part in self.pieces():
+            yield self.measure(part)
 
     def measure(
         self, part: Part, *, without_noise: bool = False, loaded: Any = None
@@ -87,7 +88,7 @@ class Body:
             without_noise: See `Microbatch.without_noise`.
             loaded: The collated examples, of which the body gets a copy. By default they are loaded.
         """
-        framework = self.run._script.framework
+        framework = self.context.script.framework
         loaded = self.load(part) if loaded is None else copy_batch(loaded, framework)
         probe = self.microbatch(part, is_probe=True, without_noise=without_noise)
         sketch = Sketch()
@@ -96,10 +97,10 @@ class Body:
             if array is not None:
                 sketch.add(index, framework.to_numpy(array))
 
-        with contextlib.closing(self.run._gradients()) as gradients:
+        with contextlib.closing(self.context.new_gradients()) as gradients:
             sums = SubtreeSum(1, len(gradients.sizes), add, gradients.offload)
             tree = yield from self.execute(loaded, probe, sums, gradients)
-        for name, (ids, rows) in self.run._row_gradients(tree).items():
+        for name, (ids, rows) in self.context.backend.row_gradients(tree).items():
             sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
         return Measurement(
             loss=float(probe.means) + float(probe.sums) / max(probe.examples, 1),

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from nodes.frameworks.loop.body import Body
 from nodes.frameworks.loop.measurements import Measurement, difference, tolerance
+from nodes.frameworks.loop.phase import LoopHistory
 from nodes.frameworks.loop.split_check import FAILED, PASSED, SplitCheck, Verdict
 from nodes.frameworks.state import suspects
 from paramserver.base import pluralize
@@ -56,13 +57,16 @@ class LoopChecks:
     Args:
         body: The loop's body.
         place: Names the loop.
-        known: What earlier steps have shown about the loop. It is saved, and equal in all workers.
+        history: What earlier steps have shown about the loop. It is saved, and equal in all workers.
     """
 
-    def __init__(self, body: Body, place: str, known: dict[str, Any]) -> None:
-        self._body, self._place, self._known = body, place, known
-        self._run, self._script = body.run, body.run._script
-        self._label = f"the check of the loop at {place} in step {body.run.step}"
+    def __init__(self, body: Body, place: str, history: LoopHistory) -> None:
+        self._body = body
+        self._place = place
+        self._history = history
+        self._context = body.context
+        self._script = body.context.script
+        self._label = f"the check of the loop at {place} in step {body.context.step}"
 
     def run_if_due(self) -> Iterator[Any]:
         """Check the loop when it is first executed, and after 1, 2, 4, ... executions if there is time.
@@ -72,25 +76,26 @@ class LoopChecks:
         Raises:
             UserError: A check has failed in the first step. Every worker raises the same error.
         """
-        run, script = self._run, self._script
+        context = self._context
+        script = self._script
         if script.is_local and script.settings is None and not self._is_split():
             return  # and no worker can join
         visits = self._count_visit()
         # DiLoCo's workers must not wait for each other within a round.
-        if visits.bit_count() > 1 or (visits and run._takes_local_steps):
+        if visits.bit_count() > 1 or (visits and script.takes_local_steps):
             return
-        is_cheap = run._description.parameters <= SMALL_MODEL and visits <= EARLY_VISITS
+        is_cheap = context.backend.description.parameters <= SMALL_MODEL and visits <= EARLY_VISITS
         # A rehearsal ignores what varies with the clock, as an accumulator that sees the probes would.
         is_optional = visits > 0 and not is_cheap and script.rehearsal is None
         if is_optional:
-            has_time = script.budget.allows("loops", run._check_seconds)
+            has_time = script.budget.allows("loops", script.loop_check_seconds)
             if not all(script.exchange(self._label, has_time).values()):
                 return
         started = time.monotonic()
         own = yield from self._measure(is_first=not visits)
-        run._check_seconds = time.monotonic() - started
+        script.loop_check_seconds = time.monotonic() - started
         if is_optional:
-            script.budget.spend("loops", run._check_seconds)
+            script.budget.spend("loops", script.loop_check_seconds)
         workers = [_Findings(*one) for one in script.exchange(self._label, tuple(own)).values()]
         self._conclude(min(workers, key=lambda one: (len(one.problems), one.split[0])))
 
@@ -99,8 +104,8 @@ class LoopChecks:
 
         A helper function may run one loop for each of a step's losses, so they are counted apart.
         """
-        counts: list[int] = self._known["visits"]
-        index = min(self._run._passes, MAX_LOSSES - 1)
+        counts = self._history.visits
+        index = min(self._context.passes, MAX_LOSSES - 1)
         counts += [0] * (index + 1 - len(counts))
         counts[index] += 1
         return counts[index] - 1
@@ -109,17 +114,21 @@ class LoopChecks:
         return len(self._body.pieces()) > len(self._body.sizes)
 
     def _needs_split_check(self) -> bool:
-        run = self._run
-        if "split" in self._known["warned"]:
+        context = self._context
+        if "split" in self._history.warned:
             return False
-        return self._is_split() or not (run._has_fixed_microbatches or run._keeps_batches_whole)
+        return self._is_split() or not (
+            context.splitter.is_fixed or context.splitter.keeps_batches_whole
+        )
 
     def _measure(self, *, is_first: bool) -> Generator[Any, None, _Findings]:
-        run, body = self._run, self._body
+        context = self._context
+        body = self._body
         split = SplitCheck(body) if self._needs_split_check() else None
         if split and split.load_failure:
             return _Findings([], tuple(split.load_failure), [])
-        pieces, seed = body.pieces(), run._seed("repeat", run.step, run._passes)
+        pieces = body.pieces()
+        seed = context.phase.derive_seed("repeat", context.step, context.passes)
         constants = self._constants()
         # This probe fills the script's caches. It also gives the two repeats different predecessors.
         yield from body.measure(pieces[-1]._replace(seed=seed + 1))
@@ -128,7 +137,9 @@ class LoopChecks:
         repeats, attributes, variables = [], [], []
         for _ in range(2):
             repeats.append((yield from body.measure(part, loaded=loaded)))
-            attributes.append(self._script.state.variable_checksums() | run._attribute_checksums())
+            attributes.append(
+                self._script.state.variable_checksums() | context.backend.attribute_checksums()
+            )
             variables.append(suspects.fingerprints(self._script.state) if is_first else {})
         changed = _changed(constants, self._constants()) + _changed(*attributes)
         first, second = repeats
@@ -151,9 +162,9 @@ class LoopChecks:
 
     def _is_trusted(self, measurement: Measurement) -> bool:
         """Return True if the script itself has said both how to split a batch and how to add it up."""
-        run = self._run
-        is_adapter = run._falls_back_to_whole_batches
-        return run._has_fixed_microbatches and measurement.is_declared and not is_adapter
+        context = self._context
+        is_adapter = context.options.falls_back_to_whole_batches
+        return context.splitter.is_fixed and measurement.is_declared and not is_adapter
 
     def _problems(
         self, first: Measurement, second: Measurement, changed: list[str]
@@ -166,7 +177,7 @@ class LoopChecks:
         elif (found := difference(first, second)) > tolerance(first, second):
             yield (
                 f"the same microbatch gives a result that differs by {found:.1%} when it is repeated: "
-                f"{self._run._repeat_remedy}"
+                f"{self._context.options.repeat_remedy}"
             )
         if changed:
             yield (
@@ -177,20 +188,23 @@ class LoopChecks:
 
     def _conclude(self, findings: _Findings) -> None:
         """Refuse the script, or else fix the split and warn, with all findings in one message."""
-        run, verdict = self._run, Verdict(*findings.split)
+        context = self._context
+        verdict = Verdict(*findings.split)
         messages = {"repeat": ". Also, ".join(findings.problems)} if findings.problems else {}
-        can_go_on = run._has_fixed_microbatches or run._falls_back_to_whole_batches
+        can_go_on = context.splitter.is_fixed or context.options.falls_back_to_whole_batches
         is_fatal = bool(findings.problems) or (verdict.outcome == FAILED and not can_go_on)
-        refuses = is_fatal and not run.step
+        refuses = is_fatal and not context.step
         if verdict.outcome == FAILED:
             consequence = "" if refuses else self._fix_split(has_failed=True)
-            remedy = "; otherwise ".join(filter(None, [verdict.remedy, run._split_remedy]))
+            remedy = "; otherwise ".join(
+                filter(None, [verdict.remedy, context.options.split_remedy])
+            )
             messages["split"] = (
                 f"the loss depends on how the batch is split ({verdict.finding}){consequence}: {remedy}"
             )
         elif verdict.outcome != PASSED and not refuses:
             remedies = [verdict.remedy] if verdict.remedy else []
-            if not run._has_fixed_microbatches:
+            if not context.splitter.is_fixed:
                 remedies.append("if the loss is right, pass microbatches=N to use up to N workers")
             if remedies:
                 messages["split"] = (
@@ -208,27 +222,21 @@ class LoopChecks:
 
     def _fix_split(self, *, has_failed: bool) -> str:
         """Keep the result from following the number of workers, and return a clause that says how."""
-        run = self._run
+        context = self._context
         # When a later check happens depends on the clock, which must not affect fixed microbatches.
-        may_change = not (run._has_fixed_microbatches and run.step)
-        if has_failed and run._falls_back_to_whole_batches and may_change:
-            run._phase["whole_batches"] = True
+        may_change = not (context.splitter.is_fixed and context.step)
+        if has_failed and context.options.falls_back_to_whole_batches and may_change:
+            context.phase.whole_batches = True
             return ", so each batch stays whole, and only accumulated batches keep several workers busy"
-        if run._has_fixed_microbatches:
+        if context.splitter.is_fixed:
             return ", so the result is that of gradient accumulation, not that of whole batches"
-        group = self._script.group
-        count = (
-            max(len(group.merged), group.initial_microbatches)
-            if group.merged
-            else group.microbatches
-        )
-        count = run._phase.setdefault("microbatches", count)
+        count = context.splitter.freeze()
         return f", so each step keeps {pluralize(count, 'microbatch', 'microbatches')} from now on"
 
     def warn_once(self, messages: Mapping[str, str]) -> None:
         """Log the ``messages`` as one warning, but each key at most once for this loop."""
-        if new := [key for key in messages if key not in self._known["warned"]]:
-            self._known["warned"] += new
+        if new := [key for key in messages if key not in self._history.warned]:
+            self._history.warned += new
             log.warning(
                 f"in the loop at {self._place}, {'. Also, '.join(messages[k] for k in new)}"
             )

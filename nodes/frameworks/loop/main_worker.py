@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
-from typing import Any
 
 from nodes.frameworks.group import Group
+from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.workers import Workers, oldest
 from nodes.frameworks.state import ScriptState, decode, encode
 
@@ -90,7 +90,7 @@ class MainWorker:
             )
         return data
 
-    def begin_phase(self, phase: dict[str, Any]) -> dict[str, Any]:
+    def begin_phase(self, phase: PhaseState) -> PhaseState:
         """Copy the main worker's registered objects to all workers when ``prepare`` is called again.
 
         The result is the main worker's ``phase``, which is the state of the new `Run` and has its
@@ -100,12 +100,12 @@ class MainWorker:
         """
         state, label = self._state, "a further prepare()"
         own = {} if self._workers.is_alone else state.checksums()
-        decision = self.decide(label, lambda: encode((phase, own), state.framework))
-        phase, checksums = decode(decision, state.framework)
+        decision = self.decide(label, lambda: encode((phase.save(), own), state.framework))
+        saved, checksums = decode(decision, state.framework)
         differing = [name for name in checksums if own.get(name) != checksums[name]]
         if names := set().union(*self._workers.exchange(label, differing).values()):
             state.load_values(self.decide(label, lambda: state.pack_leaves(names)))
-        return dict(phase)
+        return PhaseState.load(saved)
 
     def share_state(self, owners: Collection[object] | None = None) -> None:
         """Give all workers the main worker's variables. Only those that differ are sent.

@@ -24,7 +24,9 @@ from numpy.linalg import norm
 
 from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
-from nodes.frameworks.loop.base import ModelTensors, RunBase
+from nodes.frameworks.loop.admission import compare_examples, note_examples
+from nodes.frameworks.loop.backend import ModelTensors
+from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Floats
@@ -78,7 +80,7 @@ class _Note(NamedTuple):
         changed: The names of the tensors that it has changed.
         examples: The examples on which it has trained.
         sums: The sums of the metrics of each loop over microbatches.
-        compared: What `Run._compare` needs.
+        compared: What `compare_examples` needs.
     """
 
     step: int
@@ -93,13 +95,16 @@ class _Note(NamedTuple):
 class LocalRounds:
     """Trains a script with DiLoCo: workers take local steps, and merge their changes once a round.
 
-    Attributes:
-        outer: The outer optimizer.
+    Args:
+        context: The current step.
+        outer: The outer optimizer, which is part of the script's state.
     """
 
-    def __init__(self, run: RunBase, settings: Any) -> None:
-        self._run, self._script, self._length = run, run._script, settings.train.local_steps
-        self.outer = OuterOptimizer(settings.diloco.build_optimizer())
+    def __init__(self, context: StepContext, outer: OuterOptimizer) -> None:
+        self._context = context
+        self._script = context.script
+        self._length = context.script.settings.train.local_steps
+        self._outer = outer
         self._error: BaseException | None = None
         self._work = 0, 0.0
         self._start: dict[str, Any] | None = None  # the tensors' values, while a round is open
@@ -111,26 +116,30 @@ class LocalRounds:
     @property
     def is_due(self) -> bool:
         """True if the round has had all its steps."""
-        return bool(self._run.step - self._first >= self._length)
+        return bool(self._context.step - self._first >= self._length)
 
     def open(self) -> None:
         """Begin a round by saving a copy of the model's tensors, unless a round is in progress."""
         if self._start is None:
-            tensors, read = self._run._tensors(), self._script.framework.to_numpy
+            tensors = self._context.backend.tensors()
+            read = self._script.framework.to_numpy
             self._start = {
                 name: np.array(read(one), order="C") for name, (one, _) in tensors.items()
             }
-            self._first, self._path, self._examples, self._due = self._run.step, 0, 0, 0
+            self._first = self._context.step
+            self._path = 0
+            self._examples = 0
+            self._due = 0
             self._sums, self._probe = {}, None
-        elif self._run.step == 1:  # some copies move away from the weights later
-            self._refuse_copies(self._run._tensors())
+        elif self._context.step == 1:  # some copies move away from the weights later
+            self._refuse_copies(self._context.backend.tensors())
 
     def _refuse_copies(self, tensors: ModelTensors) -> None:
         """Raise `UserError` if an optimizer keeps the largest parameter in its state too."""
         read = self._script.framework.to_numpy
         trained = [one for one, role in tensors.values() if role == "trained"]
         for parameter in heapq.nlargest(1, trained, key=lambda one: math.prod(one.shape)):
-            for name, state in self._run._optimizer_state(parameter):
+            for name, state in self._context.backend.optimizer_state(parameter):
                 weights = read(parameter)
                 is_alike = state.shape == parameter.shape and weights.size > 1
                 if is_alike and norm(read(state) - weights) < MAX_COPY_DISTANCE * norm(weights):
@@ -148,7 +157,7 @@ class LocalRounds:
         self._is_spare, self._began = not own, time.monotonic()
         merged = self._script.group.merged
         return own or [
-            merged.index(min(merged)) if len(merged) == parts else self._run.step % parts
+            merged.index(min(merged)) if len(merged) == parts else self._context.step % parts
         ]
 
     def pop_work(self) -> tuple[int, float]:
@@ -170,19 +179,22 @@ class LocalRounds:
         The result has the metrics that the script sees. They are the workers' means over the last
         round, or over the first step before that, so that all workers take the same branches.
         """
-        run, script = self._run, self._script
-        self._path = run._seed(self._path, script.loops[-1].position, place, examples.checksum)
+        context = self._context
+        script = self._script
+        self._path = context.phase.derive_seed(
+            self._path, script.loops[-1].position, place, examples.checksum
+        )
         self._work = self._work[0] + own, self._work[1] + time.monotonic() - self._began
         self._examples += 0 if self._is_spare else own  # another worker has the same examples
         self._due += examples.count
         if probes:
-            self._probe = run._note(examples)
+            self._probe = note_examples(context, examples)
         add_metrics(self._sums.setdefault(place, {}), metrics, max(own, 1))
-        known = run._phase["places"][place]
-        if "metrics" not in known:  # no round has had this loop yet
+        history = context.phase.loops[place]
+        if history.metrics is None:  # no round has had this loop yet
             label = f"the first step at {place}"
-            known["metrics"] = _means([*script.exchange(label, self._sums[place]).values()])
-        return dict(known["metrics"])
+            history.metrics = _means([*script.exchange(label, self._sums[place]).values()])
+        return dict(history.metrics)
 
     def synchronize(self) -> None:
         """End the current round, if any, by merging all workers' changes into the model.
@@ -197,17 +209,22 @@ class LocalRounds:
             raise self._error
         if (start := self._start) is None:
             return
-        run, script, self._start = self._run, self._script, None
-        self._refuse_copies(tensors := run._tensors())
+        context = self._context
+        script = self._script
+        self._start = None
+        tensors = context.backend.tensors()
+        self._refuse_copies(tensors)
         now = {name: script.framework.to_numpy(one) for name, (one, _) in tensors.items()}
         for name, values in now.items():
             if name not in start or start[name].shape != values.shape:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
         changed = [name for name in now if not np.array_equal(now[name], start[name])]
         hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
-        own = _Note(run.step, self._path, hashes, changed, self._examples, self._sums, self._probe)
+        own = _Note(
+            context.step, self._path, hashes, changed, self._examples, self._sums, self._probe
+        )
         notes = self._meet(own)
-        run._compare({name: note.compared for name, note in notes.items()})
+        compare_examples(context, {name: note.compared for name, note in notes.items()})
         # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.
         while True:
             names = [name for name in now if any(name in note.changed for note in notes.values())]
@@ -227,11 +244,11 @@ class LocalRounds:
         parts = [decode(part, script.framework) for part in total.parts if part]
         self._apply(tensors, start, names, dict(zip(summed, arrays, strict=True)), parts)
         for place in self._sums:
-            run._phase["places"][place]["metrics"] = _means([n.sums[place] for n in notes.values()])
+            context.phase.loops[place].metrics = _means([n.sums[place] for n in notes.values()])
         if counted < self._due and script.is_main:
             log.warning(
                 f"{self._due - counted:,} of the {self._due:,} examples of steps {self._first} to "
-                f"{run.step - 1} were lost with a worker, and are not trained again"
+                f"{context.step - 1} were lost with a worker, and are not trained again"
             )
 
     def synchronize_quietly(self) -> None:
@@ -303,15 +320,15 @@ class LocalRounds:
                 change = changes[name]
                 if change is None or not is_finite(change):
                     raise ParamserverError(
-                        f"training diverged: the local steps before step {self._run.step} have given "
-                        f"{name} NaN or infinity; lower the learning rate"
+                        f"training diverged: the local steps before step {self._context.step} have "
+                        f"given {name} NaN or infinity; lower the learning rate"
                     )
                 change = change / np.float32(weights)
-                update = self.outer.update(name, change) if role == "trained" else change
+                update = self._outer.update(name, change) if role == "trained" else change
                 new = old - update.reshape(old.shape)
-            self._run._assign(name, tensor, np.asarray(new, old.dtype))
+            self._context.backend.assign(name, tensor, np.asarray(new, old.dtype))
         if changes:
-            self.outer.rounds += 1
+            self._outer.rounds += 1
 
 
 def _means(workers: Sequence[_Sums]) -> dict[str, float]:

@@ -18,16 +18,16 @@ from nodes.frameworks.data import (
     length_of,
     split_batch,
 )
-from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, Total
-from nodes.frameworks.loop.base import RunBase
+from nodes.frameworks.loop.backend import AdapterOptions, Backend
 from nodes.frameworks.loop.batch import Batch
+from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.drift import is_due
-from nodes.frameworks.loop.rounds import LocalRounds
-from nodes.frameworks.loop.script import END, Loop, Script
+from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
+from nodes.frameworks.loop.script import END, Loop, Script, script_of
+from nodes.frameworks.loop.splitting import Splitter
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import (
-    Framework,
     decode,
     encode,
 )
@@ -90,13 +90,12 @@ class IsMain:
         return repr(self._script.is_main)
 
 
-class Run(RunBase):
+class Run:
     """The object through which a script takes part in its run. A framework's ``prepare`` creates it.
 
     Args:
-        framework: Converts the framework's values.
-        objects: What a joining worker and a checkpoint need, such as the model and the optimizer.
-        description: What the driver must know about the script.
+        backend: The script's models and optimizers.
+        options: How an adapter's loop differs from a script's own.
         seed: Seeds the microbatches' random numbers.
         max_microbatch_size: The most examples that this worker computes at a time, if limited.
 
@@ -111,26 +110,71 @@ class Run(RunBase):
 
     def __init__(
         self,
-        framework: Framework,
-        objects: Sequence[object],
-        description: Description,
+        backend: Backend,
+        options: AdapterOptions,
         *,
         seed: int,
         max_microbatch_size: int | None = None,
     ) -> None:
-        super().__init__(framework, objects, description, max_microbatch_size)
-        script = self._script
+        script = script_of(backend.framework)
+        objects = list(backend.objects)
+        outer = None
+        if script.takes_local_steps:
+            backend.tensors()  # which refuses what DiLoCo cannot train
+            outer = OuterOptimizer(script.settings.diloco.build_optimizer())
+            objects.append(outer)
+        phase = script.prepare(objects, backend.description, seed)
+        splitter = Splitter(
+            script,
+            phase,
+            backend.description,
+            max_microbatch_size,
+            splits_batches=options.splits_batches,
+        )
+        self._script = script
+        self._context = StepContext(script, backend, options, phase, splitter)
+        self._rounds = LocalRounds(self._context, outer) if outer else None
         self._opened: set[tuple[int, ...]] = set()  # the loops whose data this worker has read
-        self.state, self.is_main, self.epoch = script.state.variables, IsMain(script), 0
-        script.check_state = weakref.WeakMethod(self._check_finite)
-        self._rounds: LocalRounds | None = None
-        if self._takes_local_steps:
-            self._tensors()  # which refuses what DiLoCo cannot train
-            self._rounds = LocalRounds(self, script.settings)
-            objects = [*objects, self._rounds.outer]
-        self._phase = script.prepare(objects, description, {"step": 0, "seed": seed, "places": {}})
         self._epochs_left = 1
-        self._saves_after_last_step = False  # see `_pass_boundary`
+        self.state = script.state.variables
+        self.is_main = IsMain(script)
+        self.epoch = 0
+        script.check_state = weakref.WeakMethod(self._context.check_finite)
+
+    @property
+    def step(self) -> int:
+        """The index of the current step, counted from 0 since ``prepare``."""
+        return self._context.step
+
+    def log(self, *, weight: Any = None, **metrics: Any) -> None:
+        """Report scalar metrics to the progress output, the status page and the trackers.
+
+        In the loop over microbatches, pass means over the microbatch. `Batch.metrics` then has their
+        means over the step. Elsewhere in a step, the values count for that step. Outside a step, they
+        count as the results of a validation.
+
+        Args:
+            weight: In the loop over microbatches, the number of terms in these means, such as tokens.
+                The default is the number of examples, whatever the weight of the loss is.
+            **metrics: The values by name.
+        """
+        microbatch = self._context.microbatch
+        if microbatch is not None and "loss" in metrics:
+            raise UserError('run.log(): the run reports "loss" itself; choose another name')
+        if microbatch is not None:
+            weight = microbatch.examples if weight is None else weight
+            microbatch.metrics |= {name: (value, weight) for name, value in metrics.items()}
+            return
+        if weight is not None:
+            raise UserError(
+                "run.log() takes weight= only in the loop over a batch, and not as a metric"
+            )
+        values = {name: float(to_scalar(value)) for name, value in metrics.items()}
+        self._context.report(values)
+
+    def output(self, value: Any) -> None:
+        """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions."""
+        self._context.require_microbatch("run.output()").output = value
 
     # The script's loops
 
@@ -175,10 +219,10 @@ class Run(RunBase):
 
         ``batch`` is a tensor or a nest of tensors, which is split along the first dimension.
         """
-        if not self._in_step:
+        if not self._context.in_step:
             raise UserError("call run.split() in a loop such as `for step in run.steps(1000):`")
         examples = split_batch(batch, self._script.framework)
-        return Batch(self, examples, self._rounds, compares_content=True)
+        return Batch(self._context, examples, self._rounds, compares_content=True)
 
     def broadcast(self, value: T) -> T:
         """Return a copy of the main worker's value in every worker. All of them must call this method.
@@ -201,7 +245,7 @@ class Run(RunBase):
                 break
             ```
         """
-        self._require_whole_step("run.broadcast()")
+        self._context.require_whole_step("run.broadcast()")
         result: T = self._script.broadcast(value)
         return result
 
@@ -214,7 +258,7 @@ class Run(RunBase):
         Raises:
             UserError: This is the loop over a batch.
         """
-        self._require_whole_step("run.barrier()")
+        self._context.require_whole_step("run.barrier()")
         self._script.barrier()
 
     def evaluate(self, data: Iterable[Any], function: Callable[[Any], T]) -> list[T]:
@@ -228,7 +272,7 @@ class Run(RunBase):
         Returns:
             The output of each batch, in order and in every worker.
         """
-        self._require_whole_step("run.evaluate()")
+        self._context.require_whole_step("run.evaluate()")
         self._end_round()
         script, outputs = self._script, list[T]()
         if not self._rounds:  # a score must not mix two models
@@ -236,16 +280,20 @@ class Run(RunBase):
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
 
         def part(index: int, count: int) -> Part:
-            return Part(0, count, self._seed("evaluate", index))
+            return Part(0, count, self._context.phase.derive_seed("evaluate", index))
 
         def predict(index: int, count: int) -> list[Part]:
             return [part(index, count)] if index % limit in script.group.share(limit) else []
 
-        with script.generators.seeded(self._seed("evaluate", "data", self.step)):
-            source = self._open_source(data, predict)
-        with contextlib.closing(source), self._evaluating():
+        with script.generators.seeded(
+            self._context.phase.derive_seed("evaluate", "data", self.step)
+        ):
+            source = self._context.backend.open_source(data, script.generators, predict)
+        with contextlib.closing(source), self._context.backend.evaluating():
             while batches := list(itertools.islice(iter(source.next, None), limit)):
-                checksum = self._seed(*(batch.checksum for batch in batches)) % 16**8
+                checksum = (
+                    self._context.phase.derive_seed(*(batch.checksum for batch in batches)) % 16**8
+                )
                 label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
                 collective = script.group.begin(label, len(batches), ())
                 while not isinstance(work := collective.next(), Total):
@@ -261,7 +309,7 @@ class Run(RunBase):
 
     def _epochs(self, values: Sequence[int]) -> Iterator[int]:
         script = self._script
-        self._require_whole_step("run.epochs()")
+        self._context.require_whole_step("run.epochs()")
         values, first = _extend_to_zero(values) if isinstance(values, range) else (values, 0)
         with script.open_loop(first) as loop:
             if script.rehearsal is not None:
@@ -279,7 +327,7 @@ class Run(RunBase):
                 finally:
                     self._epochs_left = 1
                     self._end_epoch()
-                self._require_whole_step("the next epoch")
+                self._context.require_whole_step("the next epoch")
                 self._end_round()
                 script.share_state()
                 script.main.warn_if_skipped(f"at the end of epoch {self.epoch}")
@@ -292,8 +340,8 @@ class Run(RunBase):
         self, data: Iterable[Any], accumulate: int, start: int, until: Callable[[], bool]
     ) -> Iterator[Any]:
         script, first = self._script, 0
-        self._require_whole_step("run.steps()")
-        self._accumulate = accumulate
+        self._context.require_whole_step("run.steps()")
+        self._context.splitter.accumulate = accumulate
         self._end_round()
         if isinstance(data, range):
             data, first = _extend_to_zero(data[start:])
@@ -319,7 +367,7 @@ class Run(RunBase):
                 try:
                     yield from self._take_steps(loop, loop.source, until)
                 except GeneratorExit:  # the script has left the loop, with `break` or an exception
-                    if self._rounds and not self._in_microbatches and loop in script.loops:
+                    if self._rounds and not self._context.in_microbatches and loop in script.loops:
                         self._rounds.synchronize_quietly()
                     if len(loop.position) == 1 and loop in script.loops:
                         self._end_epoch()
@@ -340,7 +388,11 @@ class Run(RunBase):
         them. The code after the loop has often left them in evaluation mode.
         """
         script = self._script
-        with contextlib.nullcontext() if script.was_saved_in_loop else self._keeping_modes():
+        with (
+            contextlib.nullcontext()
+            if script.was_saved_in_loop
+            else self._context.backend.keeping_modes()
+        ):
             is_final = place == "loop_end" and self._epochs_left == 1 and len(loop.position) > 1
             script.boundary((*loop.position, loop.index), place, checkpoint=is_final)
 
@@ -354,7 +406,7 @@ class Run(RunBase):
             total_steps = progress.steps + left if left else 0
         script.group.report_length(total_steps, progress.epochs + self._epochs_left)
         while loop.index < loop.stop and not until() and (drawn := source.next()) is not None:
-            self._in_step, self._passes = True, 0
+            self._context.begin_step()
             script.main.begin_step()
             script.seed(script.iteration)
             if self._rounds:
@@ -364,11 +416,11 @@ class Run(RunBase):
                 yield (
                     drawn
                     if isinstance(drawn, int)
-                    else Batch(self, drawn, self._rounds, compares_content=compares)
+                    else Batch(self._context, drawn, self._rounds, compares_content=compares)
                 )
             finally:
                 self._end_step()
-            self._require_whole_step("the next step")
+            self._context.require_whole_step("the next step")
             script.advance(loop)
             self._check_after_step()
             if self._rounds:
@@ -383,9 +435,9 @@ class Run(RunBase):
 
         A loop's last boundary lies before its last step. A worker that arrived after that step would
         never execute the loop's body, and the code that follows would lack the body's variables, as in
-        ``print(batch.loss)``. An adapter that owns the body sets ``_saves_after_last_step`` instead.
+        ``print(batch.loss)``. An adapter that owns the body sets ``saves_after_last_step`` instead.
         """
-        if loop.index == loop.length and not self._saves_after_last_step:
+        if loop.index == loop.length and not self._context.options.saves_after_last_step:
             return
         is_last = self._is_near_end(loop.length, loop.index) or loop.index == loop.length or until()
         # The code after the loop may fail, so a checkpoint protects what was trained.
@@ -398,7 +450,7 @@ class Run(RunBase):
 
     def _is_near_end(self, length: int | None, index: int) -> bool:
         """Return True if no boundary follows the one before step ``index`` of a loop."""
-        if length is None or self._saves_after_last_step:
+        if length is None or self._context.options.saves_after_last_step:
             return False
         return (
             0 < length - index <= (self._script.settings.train.local_steps if self._rounds else 1)
@@ -407,7 +459,7 @@ class Run(RunBase):
     def _check_after_step(self) -> None:
         """Compare the workers' state if that is due, and admit the newcomers that are still here."""
         script = self._script
-        admits = self._passes > 0 and script.has_newcomers
+        admits = self._context.passes > 0 and script.has_newcomers
         if not self._rounds and (admits or is_due(self.step)):  # DiLoCo compares in its rounds
             script.compare(always=admits)
             script.share_state()
@@ -423,17 +475,17 @@ class Run(RunBase):
         def predict(index: int, count: int) -> list[Part]:
             step, offset = first + index // accumulate, index % accumulate * count
             counts = [count] * accumulate
-            spans = self._spans(counts)
+            spans = self._context.splitter.spans(counts)
             return [
                 Part(part.start - offset, part.stop - offset, part.seed)
                 for i in script.group.share(len(spans))
-                for part in self._pieces(step, spans[i], counts)
+                for part in self._context.splitter.pieces(step, spans[i], counts)
                 if offset <= part.start < offset + count
             ]
 
         if isinstance(data, range):
             return _Numbers(data, loop.index)  # type: ignore[return-value]
-        source: Any = self._open_source(data, predict)
+        source: Any = self._context.backend.open_source(data, script.generators, predict)
         if loop.index:
             source.restore(script.saved_source)
         elif not script.workers.is_alone:
@@ -453,11 +505,9 @@ class Run(RunBase):
                 source.restore(decode(state, script.framework))
 
     def _end_step(self) -> None:
-        progress, summary = self._script.progress, self._summary
-        self._in_step, self._summary = False, None
-        if not self._in_microbatches:
-            self._phase["step"] += 1
-        if summary is not None and not self._in_microbatches:
+        progress = self._script.progress
+        summary = self._context.end_step()
+        if summary is not None:
             progress.steps += 1
             add_metrics(progress.epoch_sums, dict(summary.metrics), summary.examples)
             self._script.group.report_step(
@@ -468,7 +518,7 @@ class Run(RunBase):
         """In DiLoCo, give all workers the same model. The rest of a step belongs to the next round."""
         if self._rounds:
             self._rounds.synchronize()
-            if self._in_step:
+            if self._context.in_step:
                 self._rounds.open()
 
     def _end_epoch(self) -> None:

@@ -35,6 +35,7 @@ from nodes.frameworks.group import Group, LocalGroup, Place
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.drift import Drift
 from nodes.frameworks.loop.main_worker import MainWorker
+from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.workers import NEWCOMER, Workers
 from nodes.frameworks.state import (
     Framework,
@@ -126,7 +127,7 @@ class Counters:
     steps: int = 0
     epochs: int = 0
     epoch_sums: dict[str, tuple[float, float]] = field(default_factory=dict)
-    phases: dict[Position, dict[str, Any]] = field(default_factory=dict)
+    phases: dict[Position, PhaseState] = field(default_factory=dict)
     marks: dict[Position, Any] = field(default_factory=dict)
     admitted: list[str] = field(default_factory=list)
 
@@ -136,7 +137,7 @@ class Counters:
             "steps": self.steps,
             "epochs": self.epochs,
             "epoch_sums": self.epoch_sums,
-            "phases": self.phases,
+            "phases": {position: phase.save() for position, phase in self.phases.items()},
             "marks": self.marks,
             "admitted": self.admitted,
         }
@@ -148,7 +149,7 @@ class Counters:
             steps=saved["steps"],
             epochs=saved["epochs"],
             epoch_sums=saved["epoch_sums"],
-            phases=saved["phases"],
+            phases={position: PhaseState.load(one) for position, one in saved["phases"].items()},
             marks=saved["marks"],
             admitted=saved["admitted"],
         )
@@ -165,9 +166,11 @@ class Script:
         is_local: True if there are no other workers, because the script was started with ``python``.
         rehearsal: The group, if ``paramserver check`` has started the run.
         settings: The run's settings, or None without a run.
+        takes_local_steps: True if the run trains with DiLoCo.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
         admission_seconds: The duration of the last admission check.
+        loop_check_seconds: The duration of the last check of a loop over microbatches.
         kind: This worker's `Description.kind`.
         saved_source: The position in the data at which this worker has joined.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
@@ -184,10 +187,12 @@ class Script:
         self.is_local = isinstance(self._group, LocalGroup)
         self.rehearsal = self._group if isinstance(self._group, Rehearsal) else None
         self.settings = self._group.settings
+        self.takes_local_steps = self.settings is not None and self.settings.mode == "diloco"
         self.loops = [Loop(())]
         self.skipped_steps = 0
         self._saved_suspects: dict[str, int] = {}
         self.admission_seconds = 0.0
+        self.loop_check_seconds = 0.0
         self._phase_position: Position = ()
         self._position: Position | None = None
         self._snapshot: Snapshot | None = None
@@ -234,13 +239,11 @@ class Script:
         self.main.in_setup = True
         self.main.is_repeating &= phase != max(self.progress.phases)
 
-    def prepare(
-        self, objects: Sequence[object], description: Description, phase: dict[str, Any]
-    ) -> dict[str, Any]:
+    def prepare(self, objects: Sequence[object], description: Description, seed: int) -> PhaseState:
         """Register the objects of a call of ``prepare``. The first call also joins the run.
 
-        ``phase`` is the proposed initial state of the new `Run`, and the result is the state to use.
-        That is the main worker's proposal or, in a worker that is catching up, the saved state.
+        The result is the state of the new `Run`. It has the main worker's ``seed`` or, in a worker
+        that is catching up, it is the saved state.
         """
         self.state.register(objects)
         if self.rehearsal is not None:
@@ -256,10 +259,10 @@ class Script:
         position = self._phase_position = self._next_position()
         phases = self.progress.phases
         if not self.is_catching_up:
-            phase = phase | {"seeds": self.generators.new_seeds()}
+            phase = PhaseState(seed, self.generators.new_seeds())
             phases[position] = phase if is_first or self.is_local else self.main.begin_phase(phase)
         elif position in phases:
-            phases[position]["marked_step"] = 0
+            phases[position].marked_step = 0
         else:
             raise UserError(_OTHER_LOOPS)
         self._enter_setup(position)
@@ -364,7 +367,7 @@ class Script:
         The seeds depend on the generators' state at the latest ``prepare``, and on the position within
         that phase. They do not depend on what a worker has drawn since, or has skipped.
         """
-        seeds = self.progress.phases[self._phase_position]["seeds"]
+        seeds = self.progress.phases[self._phase_position].seeds
         self.generators.seed(seeds.derive(position[0] - self._phase_position[0], *position[1:]))
 
     def mark(self, position: Position, *, opens_epoch: bool = False) -> None:
@@ -376,14 +379,14 @@ class Script:
         """
         marks, phase = self.progress.marks, self.progress.phases[self._phase_position]
         if self._snapshot is not None:
-            phase.pop("marked_step", None)
+            phase.marked_step = None
             if position in marks:
-                phase["marked_step"], packed, large = marks[position]
+                phase.marked_step, packed, large = marks[position]
                 self.state.load_variables(self._snapshot, large)
                 self.state.load_values(packed, strict=False)
         elif self._is_saved:
             limit = EPOCH_MARK_BYTES if opens_epoch else MARK_BYTES
-            marks[position] = phase["step"], *self.state.pack_small(limit, with_objects=opens_epoch)
+            marks[position] = phase.step, *self.state.pack_small(limit, with_objects=opens_epoch)
 
     # The main worker's decisions. All workers must call these methods at the same place.
 
@@ -492,11 +495,11 @@ class Script:
         if not saved["in_loop"]:  # the code after the last loop is going to run again
             self.mark((self._target[0], END))
         for phase in self.progress.phases.values():
-            phase.pop("marked_step", None)
+            phase.marked_step = None
         self._snapshot, self.saved_source = None, saved["source"]
         self.skipped_steps = self.progress.steps
         self.main.is_repeating = False
-        self.main.in_setup &= not self.progress.phases[self._phase_position]["step"]
+        self.main.in_setup &= not self.progress.phases[self._phase_position].step
         self.workers.group = self._group
         self._group.arrive()
         if not self.workers.is_alone:

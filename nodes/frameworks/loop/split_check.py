@@ -50,7 +50,8 @@ class SplitCheck:
     """
 
     def __init__(self, body: Body) -> None:
-        self._body, self._run = body, body.run
+        self._body = body
+        self._context = body.context
         self._trials = self._choose_trials()
         self._parts = self._trials[0] if self._trials else []
         self.load_failure: Verdict | None = None
@@ -66,13 +67,14 @@ class SplitCheck:
         The first halves meet where the batch is really cut, since sorted data differs most there. Two
         halves may have the same weight by chance, so the other choices are tried in a first check.
         """
-        run, count = self._run, self._body.sizes[0]
+        context = self._context
+        count = self._body.sizes[0]
         pieces = [part for part in self._body.pieces() if part.stop <= count]
         size = max(part.stop - part.start for part in pieces)
-        least = 2 * run._min_examples
-        if run._falls_back_to_whole_batches:  # so a whole batch must fit in memory
-            size = min(max(size, least), count, run._max_examples or count)
-        if not run._has_fixed_microbatches:  # on whose size the script may rely
+        least = 2 * context.splitter.min_examples
+        if context.options.falls_back_to_whole_batches:  # so a whole batch must fit in memory
+            size = min(max(size, least), count, context.splitter.max_examples or count)
+        if not context.splitter.is_fixed:  # on whose size the script may rely
             size = min(size, MAX_EXAMPLES)
         if size < least:
             return []
@@ -82,7 +84,7 @@ class SplitCheck:
         cuts = [(start, start + left) for start in dict.fromkeys([middle, 0, count - size])]
         if size == count and left >= 4:  # there are no other examples, but there is an uneven cut
             cuts.append((0, left // 4 * 2))
-        seed = run._seed("split", run.step, run._passes)
+        seed = context.phase.derive_seed("split", context.step, context.passes)
         return [
             [Part(start, start + size, seed), Part(start, at, seed), Part(at, start + size, seed)]
             for start, at in cuts
@@ -181,7 +183,8 @@ class SplitCheck:
 
     def _is_data_random(self) -> bool:
         """Return True if the examples depend on the seed under which they are loaded."""
-        framework, part = self._run._script.framework, self._parts[0]
+        framework = self._context.script.framework
+        part = self._parts[0]
         expected = summarize(self._loaded[0], framework)
         # A few examples may get the same augmentation twice by chance.
         seeds = range(max(OTHER_SEEDS, MAX_EXAMPLES // (part.stop - part.start)))
@@ -191,7 +194,7 @@ class SplitCheck:
     def _cut_whole(self) -> list[Any] | None:
         """Return the halves as rows of the collated whole, or None if the body might reject those."""
         whole, *halves = self._parts
-        rows = split_batch(self._loaded[0], self._run._script.framework)
+        rows = split_batch(self._loaded[0], self._context.script.framework)
         if rows.count != whole.stop - whole.start:
             return None
         try:

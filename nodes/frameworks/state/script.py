@@ -42,7 +42,7 @@ from paramserver.base import StoredFormat
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
-FORMAT = StoredFormat("paramserver-script-state", version=3, oldest=3)
+FORMAT = StoredFormat("paramserver-script-state", version=4, oldest=4)
 _RUN_STATE = "run.state"
 _SAFETENSORS_TYPES = {
     **{

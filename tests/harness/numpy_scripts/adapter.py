@@ -9,7 +9,7 @@ import numpy as np
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Collective
-from nodes.frameworks.loop import Microbatch, ModelTensors, Run
+from nodes.frameworks.loop import AdapterOptions, Backend, Microbatch, ModelTensors, Run
 from nodes.frameworks.loop.sums import SubtreeSum
 from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
@@ -39,13 +39,40 @@ _NUMPY = _Numpy()
 
 
 class NumpyRun(Run):
-    """The `Run` of a `Model`. It is its own `Gradients`."""
+    """The `Run` of a `Model`."""
+
+    def __init__(
+        self,
+        model: Model,
+        *objects: object,
+        microbatches: int | None = None,
+        max_microbatch_size: int | None = None,
+        options: AdapterOptions | None = None,
+    ) -> None:
+        self._model = model
+        self._backend = _NumpyBackend(model, objects, microbatches)
+        super().__init__(
+            self._backend,
+            options or AdapterOptions(),
+            seed=0,
+            max_microbatch_size=max_microbatch_size,
+        )
+
+    def backward(self, loss: float, gradient: Floats) -> None:
+        """Record the microbatch's mean loss and mean gradient."""
+        factor = self._context.require_microbatch("run.backward()").record_loss(loss, None, "mean")
+        self._backend.pending = (gradient * factor).astype(np.float32)
+
+
+class _NumpyBackend(Backend):
+    """The `Backend` of a `Model`. It is its own `Gradients`."""
 
     expects_overflow = False
 
-    def __init__(self, model: Model, *objects: object, microbatches: int | None = None) -> None:
-        self._model, self.sizes = model, [model.weights.size]
-        self._pending: Floats | None = None
+    def __init__(self, model: Model, objects: Sequence[object], microbatches: int | None) -> None:
+        self._model = model
+        self.sizes = [model.weights.size]
+        self.pending: Floats | None = None
         description = Description(
             framework="numpy",
             device="NumPy",
@@ -53,27 +80,22 @@ class NumpyRun(Run):
             parameters=self.sizes[0],
             microbatches=microbatches,
         )
-        super().__init__(_NUMPY, [model, *objects], description, seed=0)
+        super().__init__(_NUMPY, [model, *objects], description)
 
-    def backward(self, loss: float, gradient: Floats) -> None:
-        """Record the microbatch's mean loss and mean gradient."""
-        factor = self._current_microbatch("run.backward()").record_loss(loss, None, "mean")
-        self._pending = (gradient * factor).astype(np.float32)
-
-    def _gradients(self) -> NumpyRun:
+    def gradients(self, step: int, *, stays_on_device: bool) -> _NumpyBackend:
         return self
 
-    def _tensors(self) -> ModelTensors:
+    def tensors(self) -> ModelTensors:
         return {"weights": (self._model.weights, "trained")}
 
-    def _assign(self, name: str, tensor: Any, values: Any) -> None:
+    def assign(self, name: str, tensor: Any, values: Any) -> None:
         tensor[:] = values
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
-        self._pending = None
+        self.pending = None
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
-        sums.add(0, self._pending)
+        sums.add(0, self.pending)
 
     def offload(self, array: Any) -> Callable[[], Any]:
         return lambda: array

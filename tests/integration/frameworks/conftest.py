@@ -10,4 +10,4 @@ def pytest_ignore_collect(config: pytest.Config) -> bool | None:
 @pytest.fixture
 def several_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let PyTorch workers be threads. A run would otherwise refuse the other threads' optimizers."""
-    monkeypatch.setattr("nodes.frameworks.torch.run.TorchRun._check_step", lambda *_: None)
+    monkeypatch.setattr("nodes.frameworks.torch.run._contexts.add", lambda _: None)

@@ -9,7 +9,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 import paramserver.torch
-from nodes.frameworks.torch import run as torch_run
+from nodes.frameworks.torch import backend
 from nodes.frameworks.torch.gradients import TorchGradients
 from tests.harness.scripts import new_script
 
@@ -51,14 +51,14 @@ def test_the_device_holds_two_copies_of_the_gradient(monkeypatch: pytest.MonkeyP
 def test_a_weight_on_the_device_is_read_only_after_the_backward_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(torch_run, "_is_on_accelerator", lambda _: True)
+    monkeypatch.setattr(backend, "_is_on_accelerator", lambda _: True)
     w = torch.ones((), requires_grad=True)
     with new_script():
         run = paramserver.torch.prepare(w, microbatches=3)
         for batch in run.steps([torch.tensor([0.0, 0, 0, 1, 3, 5])]):
             for x in batch:
                 with monkeypatch.context() as patch:
-                    if not run._current_microbatch("the test").is_probe:
+                    if not run._context.microbatch.is_probe:
                         for method in ("__float__", "__bool__", "__int__", "item"):
                             patch.setattr(torch.Tensor, method, None)
                     run.backward((w * x).sum() / (x > 0).sum(), weight=(x > 0).sum())
@@ -67,5 +67,5 @@ def test_a_weight_on_the_device_is_read_only_after_the_backward_pass(
 
 @pytest.mark.parametrize("device", ["cpu", "mps"])
 def test_apple_chips_are_different_kinds(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch_run, "apple_chip", iter(["Apple M1", "Apple M3"]).__next__)
-    assert len({torch_run._device_name(torch.device(device)) for _ in range(2)}) == 2
+    monkeypatch.setattr(backend, "apple_chip", iter(["Apple M1", "Apple M3"]).__next__)
+    assert len({backend._device_name(torch.device(device)) for _ in range(2)}) == 2

@@ -16,11 +16,11 @@ import torch
 
 from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
 from nodes.frameworks.adapters.lightning import hooks, internals, logs
-from nodes.frameworks.adapters.lightning.step import LightningSteps
+from nodes.frameworks.adapters.lightning.step import LightningSteps, adapter_options
+from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes, decode, encode
 from nodes.frameworks.state.framework import LOCAL
-from nodes.frameworks.torch.run import prepare
 from nodes.frameworks.torch.state import TORCH
 
 MAX_EPOCHS = 1_000_000
@@ -59,7 +59,7 @@ class Fit:
         update_rank: Is called wherever the main worker may have changed.
         reduction: See `Strategy`.
         hooks_use_batch: See `Strategy`.
-        **options: The arguments of `prepare`.
+        **sizes: The number and the size of the microbatches, as for `AdapterRun`.
 
     Attributes:
         run: The run.
@@ -73,7 +73,7 @@ class Fit:
         *,
         reduction: str,
         hooks_use_batch: bool,
-        **options: Any,
+        **sizes: int | None,
     ) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
         self._script = script_of(TORCH)
@@ -86,10 +86,10 @@ class Fit:
         self._owners = {f"{type(one).__name__} {i}": one for i, one in enumerate(owners)}
         objects = [self._module, *trainer.optimizers, *filter(None, [trainer.scaler])]
         objects += [config.scheduler for config in trainer.lr_scheduler_configs]
-        self.run = prepare(*objects, self, *self._attributes(), **options)
-        self.run._saves_after_last_step = True
-        self._script.preload()  # the set-up needs the run's directories and its first epoch
         hooks_use_batch = hooks_use_batch and hooks.receive_batches(trainer)
+        options = adapter_options(hooks_use_batch=hooks_use_batch)
+        self.run = AdapterRun(*objects, self, *self._attributes(), options=options, **sizes)
+        self._script.preload()  # the set-up needs the run's directories and its first epoch
         self.steps = LightningSteps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]
         self._decisions = Decisions(self._script, [self._module, *callbacks])

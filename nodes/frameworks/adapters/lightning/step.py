@@ -9,14 +9,33 @@ from typing import Any
 import torch
 
 from nodes.frameworks.adapters.lightning import logs
+from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.tallies import Tallies
 from nodes.frameworks.data import Part
-from nodes.frameworks.loop import Batch
+from nodes.frameworks.loop import AdapterOptions, Batch
 from nodes.frameworks.state.trees import is_user_defined
-from nodes.frameworks.torch.run import TorchRun
 from paramserver.errors import UserError
 
 _MISSING = object()
+
+
+def adapter_options(*, hooks_use_batch: bool) -> AdapterOptions:
+    """Return the options of a run whose steps `LightningSteps` computes."""
+    split_remedy = (
+        'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '
+        'number} from training_step; for a sum, pass Strategy(reduction="sum")'
+    )
+    if hooks_use_batch:
+        split_remedy += (
+            "; if a batch's rows are not its examples and no hook needs it, pass "
+            "Strategy(hooks_use_batch=False)"
+        )
+    return AdapterOptions(
+        falls_back_to_whole_batches=True,
+        saves_after_last_step=True,
+        split_remedy=split_remedy,
+        repeat_remedy="use the global random generators, and update state in on_train_batch_end",
+    )
 
 
 class LightningSteps:
@@ -31,26 +50,13 @@ class LightningSteps:
     """
 
     def __init__(
-        self, trainer: Any, run: TorchRun, reduction: str, *, hooks_use_batch: bool
+        self, trainer: Any, run: AdapterRun, reduction: str, *, hooks_use_batch: bool
     ) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
         self._scaler = trainer.scaler
         self._run = run
         self._reduction = reduction
         self.hooks_use_batch = hooks_use_batch
-        run._falls_back_to_whole_batches = True
-        run._split_remedy = (
-            'for a mean over tokens or selected targets, return {"loss": loss, "loss_weight": their '
-            'number} from training_step; for a sum, pass Strategy(reduction="sum")'
-        )
-        if hooks_use_batch:
-            run._split_remedy += (
-                "; if a batch's rows are not its examples and no hook needs it, pass "
-                "Strategy(hooks_use_batch=False)"
-            )
-        run._repeat_remedy = (
-            "use the global random generators, and update state in on_train_batch_end"
-        )
 
     def begin(self, batch: Batch) -> Any:
         """Begin a step, and return the batch that Lightning passes to its hooks."""
@@ -70,7 +76,7 @@ class LightningSteps:
         helpers = {k: v for k, v in vars(self._module).items() if _is_plain_object(v)}
         for index, config in enumerate(self._trainer.lr_scheduler_configs):
             helpers[f"lr_schedulers()[{index}]"] = config.scheduler
-        earlier = _swap_gradients(dict.fromkeys(run._names))
+        earlier = _swap_gradients(dict.fromkeys(run.parameters))
         trainer, should_stop = self._trainer, self._trainer.should_stop
         with (
             contextlib.closing(logs.StepLogs(self._module)) as held,
@@ -78,7 +84,7 @@ class LightningSteps:
         ):
             tallies = Tallies({type(self._module).__name__: self._module} | helpers, ())
             for microbatch in microbatches:
-                examples = run._current_microbatch("training_step").examples
+                examples = run.microbatch.examples
                 loss, extra = self._compute(microbatch, training_step)
                 extra = (examples, extra) if loss is not None else None
                 # The output has all effects of the microbatch, and the run discards that of a probe.

@@ -86,7 +86,7 @@ class PrivateOverrides(Trainer):
         state = self.state
         save = read_by("writer")(partial(super()._save_checkpoint, model, trial))
         self._training.has_saved = True
-        self._training.run._end_round()
+        self._training.run.synchronize()
         self.store_flos()
         if state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(_checkpoint_path(self))

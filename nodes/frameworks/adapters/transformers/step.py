@@ -21,12 +21,22 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
+from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.tallies import Tallies
 from nodes.frameworks.adapters.transformers import internals
-from nodes.frameworks.loop import Batch
-from nodes.frameworks.torch.run import TorchRun
+from nodes.frameworks.loop import AdapterOptions, Batch
 from paramserver.errors import UserError
 
+OPTIONS = AdapterOptions(
+    falls_back_to_whole_batches=True,
+    saves_after_last_step=True,
+    split_remedy=(
+        "if the loss is a weighted mean, pass prepare() a function that returns its divisor, as "
+        "loss_weight=; otherwise, raise gradient_accumulation_steps to use more workers"
+    ),
+    repeat_remedy="use the global random generators, and update state in a callback",
+)
+"""The options of a run whose steps `TrainerSteps` computes."""
 IGNORED_LABEL = -100
 LossWeight = Callable[[Any], Any]
 """Maps a collated batch to the number by which its summed loss is divided."""
@@ -46,7 +56,7 @@ class TrainerSteps:
     """
 
     def __init__(
-        self, trainer: Any, original: Any, run: TorchRun, loss_weight: LossWeight | None
+        self, trainer: Any, original: Any, run: AdapterRun, loss_weight: LossWeight | None
     ) -> None:
         self._trainer = trainer
         self._original = original
@@ -54,12 +64,6 @@ class TrainerSteps:
         self._loss_weight = loss_weight
         self._after_backward = contextlib.ExitStack()
         self.logs: list[Any] | None = None
-        run._falls_back_to_whole_batches = True
-        run._split_remedy = (
-            "if the loss is a weighted mean, pass prepare() a function that returns its divisor, as "
-            "loss_weight=; otherwise, raise gradient_accumulation_steps to use more workers"
-        )
-        run._repeat_remedy = "use the global random generators, and update state in a callback"
 
     def compute(self, model: Any, batch: Batch, batches: int) -> Any:
         """Compute a step's first ``batches`` batches with the other workers, and return its loss."""
@@ -102,7 +106,8 @@ class TrainerSteps:
 
     def _compute_microbatch(self, model: Any, loaded: Any, batch: Batch, batches: int) -> list[Any]:
         """Call the trainer's ``training_step``, and return what it has logged."""
-        trainer, microbatch = self._trainer, self._run._current_microbatch("training_step")
+        trainer = self._trainer
+        microbatch = self._run.microbatch
         if microbatch.batch >= batches:
             return []
         inputs, items, weight = self._sample(loaded)
@@ -136,7 +141,7 @@ class TrainerSteps:
         if accelerator.scaler is not None:
             loss = accelerator.scaler.scale(loss)
         # A mean over no labels is NaN, which only the weight 0 keeps out of the step.
-        if run._current_microbatch("backward()").is_probe or not share:
+        if run.microbatch.is_probe or not share:
             run.backward(loss, weight=share, **options)
         else:
             run.backward(loss * share, reduction="sum", **options)

@@ -21,8 +21,9 @@ from transformers import Trainer
 
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
 from nodes.frameworks.adapters.files import staged
+from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.transformers import internals, ranks
-from nodes.frameworks.adapters.transformers.step import LossWeight, TrainerSteps
+from nodes.frameworks.adapters.transformers.step import OPTIONS, LossWeight, TrainerSteps
 from nodes.frameworks.adapters.transformers.training import (
     Placeholder,
     Training,
@@ -31,7 +32,6 @@ from nodes.frameworks.adapters.transformers.training import (
     is_reporter,
 )
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch import run as torch_run
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -92,19 +92,19 @@ def prepare(
         microbatches = batches
     if microbatches is not None:  # round up to a multiple of the step's batches
         microbatches = -(-microbatches // batches) * batches
-    trainer._declared_weight = loss_weight
-    trainer._join = partial(
-        torch_run.prepare,
+    join = partial(
+        AdapterRun,
+        options=OPTIONS,
         microbatches=microbatches,
         max_microbatch_size=max_microbatch_size,
     )
     # From here on, a worker knows whether it is the main one.
-    trainer._join(trainer.model, *attributes_of_callbacks(trainer))
+    join(trainer.model, *attributes_of_callbacks(trainer))
     own = [] if type(trainer) is Trainer else [type(trainer)]
     ranks.extend(trainer, _ElasticTrainer, *own, internals.StagingTrainer)
     ranks.extend(trainer.args, ranks.Arguments, type(trainer.args))
     ranks.extend(trainer.accelerator, ranks.AcceleratorMixin, type(trainer.accelerator))
-    trainer.callback_handler.call_event = trainer._call_event
+    trainer.connect_to_run(join, loss_weight)
     return trainer
 
 
@@ -148,6 +148,14 @@ class _ElasticTrainer(internals.PrivateOverrides):
 
     is_world_process_zero = is_local_process_zero = ranks.is_main
 
+    def connect_to_run(
+        self, join: Callable[..., AdapterRun], loss_weight: LossWeight | None
+    ) -> None:
+        """Stand in for ``__init__``, which has already run when `prepare` adds this class."""
+        self._join = join
+        self._declared_weight = loss_weight
+        self.callback_handler.call_event = self._call_event
+
     def train(self, resume_from_checkpoint: Any = None, *arguments: Any, **options: Any) -> Any:
         if options.get("trial", arguments[0] if arguments else None) is not None:
             raise UserError("hyperparameter_search is not supported: start one run for each trial")
@@ -189,7 +197,7 @@ class _ElasticTrainer(internals.PrivateOverrides):
         """Give all workers the main one's metrics, so that unlike devices decide alike on them."""
         if self._training is None or not (self.is_in_train and self.control.should_evaluate):
             return super().evaluation_loop(*arguments, **options)
-        self._training.run._end_round()
+        self._training.run.synchronize()
         output, script = super().evaluation_loop(*arguments, **options), script_of(TORCH)
         numbers = {k: v for k, v in output.metrics.items() if isinstance(v, int | float)}
         numbers = script.from_main(f"evaluating step {self.state.global_step}", numbers)

@@ -21,6 +21,7 @@ from transformers import ProgressCallback, Trainer, TrainerControl
 from transformers.trainer_utils import has_length
 
 from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
+from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.transformers import internals
 from nodes.frameworks.adapters.transformers.step import TrainerSteps
 from nodes.frameworks.data import Uncollated
@@ -28,7 +29,6 @@ from nodes.frameworks.loop import Batch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.state.framework import LOCAL
-from nodes.frameworks.torch.run import TorchRun
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -90,14 +90,14 @@ class Training:
     def __init__(
         self,
         trainer: Any,
-        join: Callable[..., TorchRun],
-        create_steps: Callable[[TorchRun], TrainerSteps],
+        join: Callable[..., AdapterRun],
+        create_steps: Callable[[AdapterRun], TrainerSteps],
     ) -> None:
         self._trainer, self._script = trainer, script_of(TORCH)
         self._join, self._create_steps = join, create_steps
         self._attributes = HookAttributes(trainer, trainer.model, _NOT_ATTRIBUTES)
         self._watched = {id(one.owner): one for one in attributes_of_callbacks(trainer)}
-        self.run: TorchRun
+        self.run: AdapterRun
         self.steps: TrainerSteps | None = None
         self.best: dict[str, Any] | None = None
         self.all_workers_log = self.has_saved = False
@@ -200,7 +200,7 @@ class Training:
         All workers must call this method at the same place.
         """
         # DiLoCo's workers must not wait for each other within a round.
-        if self._run_epoch <= self._epoch and not self.run._takes_local_steps:
+        if self._run_epoch <= self._epoch and not self._script.takes_local_steps:
             flags = vars(self._trainer.control)
             label = f"the trainer's control flags after step {self._trainer.state.global_step}"
             flags.update(self._decisions.follow(label, flags))
@@ -223,8 +223,7 @@ class Training:
             self._loader = copy.copy(self._loader)
             self._loader.collate_fn = partial(Uncollated, self._loader.collate_fn)
         self._register()
-        if not self._script.is_catching_up:
-            self.run._phase["step"] = state.global_step  # which seeds the microbatches
+        self.run.start_at(state.global_step)
         epochs = self.run.epochs(min(state.num_train_epochs, state.max_steps))
         self._epochs = iter(epochs)  # type: ignore[assignment]
         if self._script.is_main and not self._script.is_local:
@@ -249,7 +248,6 @@ class Training:
                 for name in vars(attributes.owner):
                     attributes.include(name)
         self.run = self._join(*objects, self._attributes, *callbacks)
-        self.run._saves_after_last_step = True
         self._script.preload()  # the trainer uses its state before the first epoch begins
         self.steps = self._create_steps(self.run)
         self._decisions = Decisions(self._script, [one.owner for one in callbacks])
@@ -323,5 +321,5 @@ class Training:
         self._logged = len(self._trainer.state.log_history) - 1
         internals.clear_running_loss(self._trainer)
         self.close()  # only now, because a finished run resumes with the attributes of this moment
-        if self.run._rounds is None:
+        if not self._script.takes_local_steps:
             self._script.compare(always=True)

@@ -20,6 +20,8 @@ FORBIDDEN_NAMES = re.compile(
     r"settrace|setprofile|monitoring|f_trace|f_lasti|getsource\w*|__code__|__closure__"
     r"|co_(code|names|varnames|consts)|\w+Backward\d*|AccumulateGrad|_saved_(self|other|total)\w*"
 )
+ALSO_IN_LIBRARIES = {"_buffers", "_metrics", "_optimizers", "_version"}
+"""The private names of libraries that one of our classes happens to have too."""
 
 
 def imports(tree: ast.Module) -> Iterator[str]:
@@ -59,3 +61,24 @@ def test_one_module_reads_the_scripts_variables() -> None:
 def test_the_imports_have_no_circle() -> None:
     graph = {module: {*imports(tree)} for module, tree in MODULES.items()}
     graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_no_class_uses_the_private_names_of_another() -> None:
+    """Unlike ruff's SLF001, this allows the private names of PyTorch and of the training libraries."""
+    ours = set()
+    uses = []
+    for module, tree in MODULES.items():
+        for node in ast.walk(tree):
+            match node:
+                case (
+                    ast.FunctionDef(name=name)
+                    | ast.AsyncFunctionDef(name=name)
+                    | ast.Name(name, ast.Store())
+                    | ast.Attribute(ast.Name("self"), name, ast.Store())
+                ):
+                    ours.add(name)
+                case ast.Attribute(owner, name) if re.match("_[^_]", name):
+                    if ast.unparse(owner) not in ("self", "other", "cls", "super()"):
+                        uses.append((module, name, ast.unparse(node)))
+    ours -= ALSO_IN_LIBRARIES
+    assert [(module, use) for module, name, use in uses if name in ours] == []

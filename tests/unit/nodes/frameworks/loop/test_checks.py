@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from nodes.frameworks.group import LocalGroup
+from nodes.frameworks.loop import AdapterOptions
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.measurements import Sketch
 from paramserver.errors import UserError
@@ -36,7 +37,7 @@ def probed_steps(steps: int) -> set[int]:
     run, probed = NumpyRun(Model(1)), set()
     for batch in run.steps([X] * steps):
         for x in batch:
-            if run._current_microbatch("the test").is_probe:
+            if run._context.microbatch.is_probe:
                 probed.add(run.step)
             run.backward(0.0, x.mean(0))
     return probed
@@ -86,8 +87,8 @@ def test_an_adapter_keeps_its_batches_whole(
     fixed: int | None, failing_step: int, expected: list[int]
 ) -> None:
     with new_script(), mock.patch.object(LocalGroup, "microbatches", 2):
-        run = NumpyRun(Model(1), microbatches=fixed)
-        run._falls_back_to_whole_batches = True
+        options = AdapterOptions(falls_back_to_whole_batches=True)
+        run = NumpyRun(Model(1), microbatches=fixed, options=options)
         assert train(run, lambda: run.step >= failing_step) == expected
 
 
@@ -108,8 +109,8 @@ def test_each_loss_of_a_step_is_checked_even_at_one_place() -> None:
 
 def test_a_probe_is_no_larger_than_a_microbatch() -> None:
     with script_with():
-        run, sizes = NumpyRun(Model(1)), set()
-        run._max_examples = 4
+        run = NumpyRun(Model(1), max_microbatch_size=4)
+        sizes = set()
         for batch in run.steps([X]):
             for x in batch:
                 sizes.add(len(x))
@@ -138,7 +139,7 @@ def test_a_finding_in_one_worker_binds_no_other(
 ) -> None:
     def script(name: str) -> list[int]:
         run = NumpyRun(Model(1))
-        return train(run, lambda: name == "b" and run._current_microbatch("the test").examples < 8)
+        return train(run, lambda: name == "b" and run._context.microbatch.examples < 8)
 
     workers = Threads(tmp_path, b=("prepare", 1)).run(script)
     assert [one.result() for one in workers.values()] == [[2] * 4] * 2

@@ -49,7 +49,7 @@ class Cluster:
                     self.turn.notify_all()
 
         with (
-            mock.patch("nodes.frameworks.loop.base.script_of", Script),
+            mock.patch("nodes.frameworks.loop.run.script_of", Script),
             mock.patch(
                 "nodes.frameworks.loop.script.current_group", side_effect=lambda: local.group
             ),

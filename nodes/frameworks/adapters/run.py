@@ -1,0 +1,63 @@
+"""`AdapterRun`, which has what an adapter needs from a run beyond the methods for scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from nodes.frameworks.description import ROW_SLICES
+from nodes.frameworks.loop import AdapterOptions, Microbatch, check_sizes
+from nodes.frameworks.torch.backend import TorchBackend
+from nodes.frameworks.torch.run import TorchRun
+
+
+class AdapterRun(TorchRun):
+    """The run of a training library. Creating it takes the place of `paramserver.torch.prepare`.
+
+    Args:
+        *objects: As for ``prepare``.
+        options: How the library's loop differs from a script's own.
+        microbatches: As for ``prepare``.
+        max_microbatch_size: As for ``prepare``.
+
+    Raises:
+        UserError: As for ``prepare``.
+    """
+
+    def __init__(
+        self,
+        *objects: Any,
+        options: AdapterOptions,
+        microbatches: int | None = None,
+        max_microbatch_size: int | None = None,
+    ) -> None:
+        check_sizes(microbatches, max_microbatch_size)
+        backend = TorchBackend(objects, microbatches, ROW_SLICES)
+        super().__init__(backend, options, max_microbatch_size)
+
+    @property
+    def parameters(self) -> Collection[Any]:
+        """All registered parameters, frozen or not."""
+        return self._backend.parameters
+
+    @property
+    def in_microbatch(self) -> bool:
+        """True while the script computes a microbatch, which may be a probe."""
+        return self._context.microbatch is not None
+
+    @property
+    def microbatch(self) -> Microbatch:
+        """The current microbatch. Unless `in_microbatch` is true, reading it raises `UserError`."""
+        return self._context.require_microbatch("the training step")
+
+    def start_at(self, step: int) -> None:
+        """Count the steps from that of the library's own checkpoint, since they seed the microbatches.
+
+        A worker that is catching up keeps the run's count instead.
+        """
+        if not self._script.is_catching_up:
+            self._context.phase.step = step
+
+    def synchronize(self) -> None:
+        """In DiLoCo, give all workers the same model, before the library evaluates or saves it."""
+        self._end_round()

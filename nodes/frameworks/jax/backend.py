@@ -1,0 +1,188 @@
+"""`JaxBackend`, which gives a run access to the pytrees and the NNX objects of a JAX script."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from nodes.frameworks.description import Description
+from nodes.frameworks.jax.gradients import JaxGradients, Structure
+from nodes.frameworks.jax.state import (
+    JAX,
+    Params,
+    is_kind,
+    is_mutable,
+    is_variable,
+    named_leaves,
+    value_of,
+)
+from nodes.frameworks.jax.variables import Changes
+from nodes.frameworks.loop import (
+    ROUNDING,
+    Backend,
+    Microbatch,
+    ModelTensors,
+)
+from nodes.frameworks.state import Variables
+from paramserver.errors import UserError
+from paramserver_kernels.operating_system import allowed_cores, apple_chip
+
+MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
+"""The type in which each platform multiplies float32 matrices by default."""
+
+
+class JaxBackend(Backend):
+    """The `Backend` of JAX.
+
+    Args:
+        objects: The positional arguments of `paramserver.jax.prepare`.
+        state: ``run.state``.
+        microbatches: The number of microbatches, if the script has chosen it.
+
+    Attributes:
+        collecting: The gradients of the current step's latest loop over microbatches, if it has one.
+    """
+
+    def __init__(self, objects: Sequence[Any], state: Variables, microbatches: int | None) -> None:
+        self._state = state
+        self._params = Params(state)
+        models = [one for one in vars(self._state).values() if is_mutable(one)]
+        # The dict of run.state itself, so that assignments to it show in the tree.
+        self._tree: dict[str, Any] = {"run.state": vars(self._state)}
+        for number, one in enumerate(objects):
+            label = type(one).__name__
+            if label in self._tree:
+                label += str(number)
+            self._tree[label] = one
+        self._structures: dict[Hashable, Structure | None] = {}
+        self._structure: Structure | None = None
+        self.collecting: JaxGradients | None = None
+        description = Description(
+            framework="jax",
+            device=_device_name(),
+            kind=_device_name(),
+            parameters=sum(leaf.size for leaf in self._parameters().values()),
+            microbatches=microbatches,
+            uses_batch_statistics=any(
+                is_kind(leaf, "BatchStat") or "batch_stats" in name
+                for name, leaf in named_leaves(self._tree).items()
+            ),
+        )
+        super().__init__(JAX, [*objects, self._params, *models], description)
+
+    def _parameters(self) -> dict[str, Any]:
+        leaves = named_leaves(self._tree).items()
+        return self._params.leaves() or {k: value_of(v) for k, v in leaves if is_kind(v, "Param")}
+
+    def rehearse(self, loop: Hashable, probes: Iterable[Iterable[Any]]) -> Iterator[Any]:
+        """Execute a loop's body as a probe, when this worker first comes to that loop.
+
+        The worker thus learns the gradient's structure, which it needs even if it gets no microbatch.
+        """
+        if loop in self._structures:
+            self._structure = self._structures[loop]
+            return
+        self._structure = None
+        for probe in probes:  # the body may skip some microbatches
+            yield from probe
+            assert self.collecting is not None
+            if (structure := self.collecting.structure) is not None:
+                self._require_state_for(structure)
+                self._structure = structure
+                break
+        self._structures[loop] = self._structure
+
+    @contextlib.contextmanager
+    def probing(self, probe: Microbatch) -> Iterator[None]:
+        """Note what may disturb a probe, and let the block compute it."""
+        probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
+        probe.has_batch_statistics = self.description.uses_batch_statistics
+        yield
+
+    def _require_state_for(self, structure: Structure) -> None:
+        saved = Counter(getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(self._tree))
+        if missing := Counter(shape for shape, _ in structure.leaves) - saved:
+            raise UserError(
+                f"the run does not know the parameter of shape {list(next(iter(missing)))}, which a "
+                "joining worker needs: pass it to prepare(), or keep it in run.state"
+            )
+
+    def gradients(self, step: int, *, stays_on_device: bool) -> JaxGradients:
+        """Begin to collect the gradients of a loop over microbatches."""
+        self.collecting = JaxGradients(
+            Changes(self._tree), self._structure, stays_on_device=stays_on_device
+        )
+        return self.collecting
+
+    def tensors(self) -> ModelTensors:
+        """Return the parameters and the other variables that DiLoCo synchronizes."""
+        trained = {id(one) for one in self._parameters().values()}
+        tensors = ModelTensors()
+        if not trained:
+            raise UserError("DiLoCo needs the parameters in run.state.params, or in an NNX module")
+        for name, leaf in named_leaves(self._tree).items():
+            if not JAX.is_tensor(value := value_of(leaf)) or is_kind(leaf, "OptState", "RngState"):
+                continue
+            if is_kind(leaf, "Param") or re.match(r"run\.state\.(\w+\.)?params\b", name):
+                tensors[name] = value, "trained" if id(value) in trained else "averaged"
+            elif is_variable(leaf) or "batch_stats" in name:
+                tensors[name] = value, "buffer"
+        return tensors
+
+    def optimizer_state(self, parameter: Any) -> Iterator[tuple[str, Any]]:
+        """Yield all arrays of the optimizers, since a pytree does not say whose they are."""
+        for name, leaf in named_leaves(self._tree).items():
+            if (is_kind(leaf, "OptState") or "opt_state" in name) and JAX.is_tensor(value_of(leaf)):
+                yield name, value_of(leaf)
+
+    def assign(self, name: str, tensor: Any, values: Any) -> None:
+        """Replace an array in its NNX variable, or in ``run.state``."""
+        new = JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)
+        if is_variable(leaf := named_leaves(self._tree)[name]):
+            leaf.set_raw_value(new)
+            return
+        old = self._state[key := name.split(".")[2]]
+        leaves = named_leaves({"run.state": {key: old}}) | {name: new}
+        self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
+
+    def end_step(self) -> None:
+        """Release the step's gradient."""
+        self.collecting = None
+
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Raise `UserError` if the block changes the state."""
+        changes = Changes(self._tree)
+        yield
+        if changed := changes.find():
+            raise UserError(
+                f"the function of run.evaluate() has changed {next(iter(changed))}, but each worker "
+                "calls it only for some batches: return the values instead, and call model.eval() first"
+            )
+
+    def scalar(self, value: float) -> Any:
+        """Return a number as an array."""
+        return jnp.asarray(value)
+
+    def diverged(self) -> Iterator[str]:
+        """Yield the names of the parameters that contain NaN or infinity."""
+        return (name for name, leaf in self._parameters().items() if not jnp.isfinite(leaf).all())
+
+
+def _device_name() -> str:
+    device = jax.local_devices()[0]
+    name = device.device_kind
+    if device.platform == "cpu":  # XLA splits its sums by its number of threads
+        threads = os.environ.get("PJRT_NPROC") or len(allowed_cores())
+        noun = "thread" if str(threads) == "1" else "threads"
+        name = f"CPU, {threads} {noun}"
+    if chip := apple_chip():
+        name = f"{chip} {name}"
+    return f"JAX {jax.__version__} on {name}"

@@ -1,0 +1,147 @@
+"""How a framework and a training library plug into a `Run`: `Backend` and `AdapterOptions`."""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from nodes.frameworks.data import BatchSource, Predict, open_source
+from nodes.frameworks.description import Description
+from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.state import Framework, Generators, is_generator
+
+TensorRole = Literal["trained", "averaged", "buffer"]
+"""Only a trained parameter gets the outer optimizer. A buffer is never compressed."""
+ModelTensors = dict[str, tuple[Any, TensorRole]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdapterOptions:
+    """How an adapter's training loop differs from one that a script has written itself.
+
+    Attributes:
+        splits_batches: False if each batch must be one microbatch.
+        falls_back_to_whole_batches: True if a failed split check keeps the batches whole, instead of
+            refusing the script.
+        saves_after_last_step: True if a loop over steps has a boundary after its last step. That is
+            safe only if no later code needs a variable of the loop's body.
+        split_remedy: The advice for a failed split check.
+        repeat_remedy: The advice for a failed repeat check.
+    """
+
+    splits_batches: bool = True
+    falls_back_to_whole_batches: bool = False
+    saves_after_last_step: bool = False
+    split_remedy: str = (
+        'pass weight= with a mean over tokens or selected targets, and reduction="sum" with a sum; '
+        "compute statistics of the batch before the loop; mask any padding, and keep the examples in "
+        "the first dimension; or accept gradient accumulation, as for in-batch negatives, with "
+        "microbatches=N in prepare() and the number of examples as weight="
+    )
+    repeat_remedy: str = (
+        "pass the random generators and the modules that the loop uses to prepare(), and update "
+        "running values after the loop"
+    )
+
+
+class Backend(ABC):
+    """Gives a `Run` access to the models and optimizers of one call of ``prepare``.
+
+    Each framework has a subclass. It never communicates with the other workers.
+
+    Attributes:
+        framework: Converts the framework's values.
+        objects: What a joining worker and a checkpoint need, such as the model and the optimizer.
+        description: What the driver must know about the script.
+        generators: The script's own random generators, which are seeded for each microbatch.
+    """
+
+    def __init__(
+        self, framework: Framework, objects: Sequence[object], description: Description
+    ) -> None:
+        self.framework = framework
+        self.objects = objects
+        self.description = description
+        self.generators = [one for one in objects if is_generator(one)]
+
+    # Training
+
+    def open_source(
+        self, data: Iterable[Any], generators: Generators, predict: Predict
+    ) -> BatchSource:
+        """Begin a pass over ``data``; see `nodes.frameworks.data.open_source`."""
+        return open_source(data, self.framework, generators, predict)
+
+    def rehearse(self, loop: Hashable, probes: Iterable[Iterable[Any]]) -> Iterator[Any]:
+        """Execute the probes that `gradients` needs first, by yielding from them.
+
+        Args:
+            loop: Identifies the loop over microbatches that begins.
+            probes: One probe for each of the step's microbatches.
+        """
+        return iter(())
+
+    @abstractmethod
+    def gradients(self, step: int, *, stays_on_device: bool) -> Gradients:
+        """Return the object that collects the gradients in the next loop over microbatches.
+
+        Args:
+            step: The index of the current step.
+            stays_on_device: True if no other worker needs the gradients.
+        """
+
+    def end_step(self) -> None:  # noqa: B027 (overriding it is optional)
+        """Release what was kept for the step that has ended."""
+
+    def scalar(self, value: float) -> Any:
+        """Return a number as a scalar of the framework."""
+        return value
+
+    def learning_rate(self) -> float | None:
+        """Return the current learning rate, if it is known."""
+        return None
+
+    # Evaluation
+
+    def keeping_modes(self) -> contextlib.AbstractContextManager[object]:
+        """Return a context after which the models are in the mode, such as training, that they had."""
+        return contextlib.nullcontext()
+
+    def evaluating(self) -> contextlib.AbstractContextManager[object]:
+        """Return the context in which ``run.evaluate`` calls the script's function."""
+        return contextlib.nullcontext()
+
+    # Checks
+
+    def probing(self, probe: Microbatch) -> contextlib.AbstractContextManager[object]:
+        """Return the context in which the body of the script's loop is executed as a probe."""
+        return contextlib.nullcontext()
+
+    def row_gradients(self, tree: Any) -> Mapping[str, tuple[Any, Any]]:
+        """Return the ids and gradients of each sparse table in a result of `Gradients.stop`."""
+        return {}
+
+    def attribute_checksums(self) -> dict[str, int]:
+        """Return a hash of each of the models' attributes that is saved, but is in no state dict."""
+        return {}
+
+    def diverged(self) -> Iterator[str]:
+        """Yield the names of the trained parameters that contain NaN or infinity."""
+        return iter(())
+
+    # DiLoCo
+
+    @abstractmethod
+    def tensors(self) -> ModelTensors:
+        """Return the parameters and buffers that DiLoCo synchronizes, in a fixed order."""
+
+    @abstractmethod
+    def assign(self, name: str, tensor: Any, values: Any) -> None:
+        """Give one of the `tensors` the values of a NumPy array."""
+
+    def optimizer_state(self, parameter: Any) -> Iterable[tuple[str, Any]]:
+        """Yield the name and value of each tensor that an optimizer may keep for one of `tensors`."""
+        return ()

@@ -1,0 +1,155 @@
+"""`StepContext`, which a `Run` shares with the code that computes and checks its steps."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+
+from nodes.frameworks.group import StepSummary
+from nodes.frameworks.loop.backend import AdapterOptions, Backend
+from nodes.frameworks.loop.phase import PhaseState
+from nodes.frameworks.loop.script import Script
+from nodes.frameworks.loop.splitting import Splitter
+from nodes.frameworks.loop.sums import Gradients, Microbatch
+from paramserver.errors import ParamserverError, UserError
+
+
+@dataclass(eq=False)
+class StepContext:
+    """Tracks where the script is within a step, and holds the parts of the run that a step needs.
+
+    A step contains any number of loops over microbatches, and each of those any number of microbatches.
+    Only the methods of this class move from one level to another.
+
+    Attributes:
+        script: The script's position, and the other workers.
+        backend: The models and optimizers.
+        options: What the adapter has asked for.
+        phase: The saved state of the run.
+        splitter: Divides a step into microbatches.
+        in_step: True in the body of a loop over steps.
+        in_microbatches: True from the start of a loop over microbatches until it has run to its end.
+        passes: The number of such loops that have ended in this step.
+        microbatch: The microbatch that the script is computing, if any.
+    """
+
+    script: Script
+    backend: Backend
+    options: AdapterOptions
+    phase: PhaseState
+    splitter: Splitter
+    in_step: bool = field(default=False, init=False)
+    in_microbatches: bool = field(default=False, init=False)
+    passes: int = field(default=0, init=False)
+    microbatch: Microbatch | None = field(default=None, init=False)
+    _summary: StepSummary | None = field(default=None, init=False)
+
+    @property
+    def step(self) -> int:
+        """The index of the current step, as the script sees it."""
+        if self.phase.marked_step is not None:
+            return self.phase.marked_step
+        return self.phase.step
+
+    @property
+    def steps_alone(self) -> bool:
+        """True if a step needs no other worker, so that its gradients can stay on the device."""
+        return self.script.takes_local_steps or self.script.workers.is_alone
+
+    # A step
+
+    def begin_step(self) -> None:
+        """Enter the body of a loop over steps."""
+        self.in_step = True
+        self.passes = 0
+
+    def end_step(self) -> StepSummary | None:
+        """Leave a step, and return its summary unless it has computed nothing or was cut short."""
+        summary = self._summary
+        self._summary = None
+        self.in_step = False
+        self.backend.end_step()
+        if self.in_microbatches:
+            return None
+        self.phase.step += 1
+        return summary
+
+    def report(self, metrics: dict[str, float]) -> None:
+        """Add metrics to the step's summary. Without one, report them as a validation's results."""
+        if self._summary is not None:
+            self._summary = self._summary._replace(metrics={**self._summary.metrics, **metrics})
+        else:
+            self.script.group.report_metrics(metrics)
+
+    def check_finite(self) -> None:
+        """Raise `ParamserverError` if a trained parameter has NaN or infinity."""
+        for name in self.backend.diverged():
+            raise ParamserverError(
+                f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
+                "learning rate, or pass weight= if a microbatch can have nothing to average"
+            )
+
+    # A loop over microbatches
+
+    def begin_microbatches(self, step: int) -> None:
+        """Begin a loop over the microbatches of a batch that was drawn for ``step``."""
+        self.require_whole_step("a loop over a batch")
+        if not self.in_step or step != self.step:
+            raise UserError("iterate over a batch during its own step, not afterward or in advance")
+        self.in_microbatches = True
+
+    def end_microbatches(self, size: int, means: Mapping[str, float]) -> None:
+        """End a loop over ``size`` examples, and record the ``means`` of its loss and metrics."""
+        script = self.script
+        metrics = dict(means)
+        self.in_microbatches = False
+        self.passes += 1
+        if self._summary is None:
+            self._summary = StepSummary(
+                script.progress.steps, size, metrics, self.backend.learning_rate()
+            )
+        else:
+            metrics[f"loss_{self.passes}"] = metrics.pop("loss")
+            self.report(metrics)
+        if not math.isfinite(means["loss"]):
+            self.check_finite()
+        # The main worker alone may have drawn random numbers before the loop.
+        script.seed((*script.iteration, self.passes))
+
+    def require_whole_step(self, what: str) -> None:
+        """Raise `UserError` if the script begins ``what`` in a loop over microbatches."""
+        if self.in_microbatches:
+            raise UserError(
+                f"{what} cannot begin before the loop over the microbatches has ended, since the other "
+                "workers need their gradients: do not nest it there, and use `break` only after it"
+            )
+
+    def new_gradients(self) -> Gradients:
+        """Return the object that collects the gradients of a loop, or those of a probe."""
+        return self.backend.gradients(self.step, stays_on_device=self.steps_alone)
+
+    # A microbatch
+
+    @contextlib.contextmanager
+    def computing(self, microbatch: Microbatch) -> Iterator[None]:
+        """Let the block compute a microbatch, with that microbatch's random numbers."""
+        backend = self.backend
+        self.microbatch = microbatch
+        try:
+            with (
+                self.script.generators.seeded(microbatch.seed, backend.generators),
+                backend.probing(microbatch) if microbatch.is_probe else contextlib.nullcontext(),
+            ):
+                yield
+        finally:
+            self.microbatch = None
+
+    def require_microbatch(self, what: str) -> Microbatch:
+        """Return the current microbatch, or raise a `UserError` that says where to call ``what``."""
+        if self.microbatch is None:
+            raise UserError(
+                f"call {what} in the loop over a step's microbatches: `for x in batch:`"
+            )
+        return self.microbatch

@@ -1,0 +1,88 @@
+"""What is saved about one *phase* of a script, which lasts from a call of ``prepare`` to the next.
+
+All workers have the same values, because they change them only on results that they share.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+import xxhash
+
+from nodes.frameworks.state import Seeds
+
+
+@dataclass
+class LoopHistory:
+    """What earlier steps have shown about one loop over microbatches.
+
+    Checkpoints store the attributes by name.
+
+    Attributes:
+        calls: The most backward passes that a microbatch has had.
+        sends_early: True if gradients may be sent during the last backward pass. It becomes False
+            once a microbatch has added to a gradient that was already sent.
+        unit: The typical weight of an example. It is a power of two, so that scaling by it is exact.
+        visits: How often the loop has been executed as a step's first loop, its second, and so on.
+        warned: The kinds of warning that have been logged about the loop.
+        metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.
+    """
+
+    calls: int = 0
+    sends_early: bool = True
+    unit: float = 1.0
+    visits: list[int] = field(default_factory=list)
+    warned: list[str] = field(default_factory=list)
+    metrics: dict[str, float] | None = None
+
+
+@dataclass
+class PhaseState:
+    """The state of one `Run`, which joining workers and checkpoints receive.
+
+    Attributes:
+        seed: The root of `derive_seed`.
+        seeds: The roots of the global generators' seeds; see `Script.seed`.
+        step: The number of finished steps.
+        loops: The history of each loop over microbatches, by its place in the script.
+        whole_batches: True if a failed split check has made each batch one microbatch.
+        microbatches: The number at which a split check has fixed the microbatches, if it has.
+        marked_step: While this worker catches up, the step that the others had at its current
+            position; see `Script.mark`. It is not saved.
+    """
+
+    seed: int
+    seeds: Seeds
+    step: int = 0
+    loops: dict[str, LoopHistory] = field(default_factory=dict)
+    whole_batches: bool = False
+    microbatches: int | None = None
+    marked_step: int | None = None
+
+    def derive_seed(self, *keys: object) -> int:
+        """Return a seed of 62 bits that depends only on the phase's seed and on ``keys``."""
+        return xxhash.xxh3_64_intdigest(repr((self.seed, keys)).encode()) >> 2
+
+    def save(self) -> dict[str, Any]:
+        """Return the state as plain data, under the keys that checkpoints store."""
+        return {
+            "seed": self.seed,
+            "seeds": list(self.seeds),
+            "step": self.step,
+            "loops": {place: asdict(history) for place, history in self.loops.items()},
+            "whole_batches": self.whole_batches,
+            "microbatches": self.microbatches,
+        }
+
+    @staticmethod
+    def load(saved: dict[str, Any]) -> PhaseState:
+        """Return the state that `save` has stored."""
+        return PhaseState(
+            seed=saved["seed"],
+            seeds=Seeds(*saved["seeds"]),
+            step=saved["step"],
+            loops={place: LoopHistory(**history) for place, history in saved["loops"].items()},
+            whole_batches=saved["whole_batches"],
+            microbatches=saved["microbatches"],
+        )

@@ -1,0 +1,346 @@
+"""`TorchBackend`, which gives a run access to the models and optimizers of a PyTorch script."""
+
+from __future__ import annotations
+
+import contextlib
+import weakref
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+import xxhash
+
+from nodes.frameworks.data import BatchSource, Predict
+from nodes.frameworks.description import Description
+from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
+from nodes.frameworks.loop.context import StepContext
+from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import Generators, encode, is_generator
+from nodes.frameworks.torch.buffers import Buffers
+from nodes.frameworks.torch.gradients import TorchGradients
+from nodes.frameworks.torch.loading import open_source
+from nodes.frameworks.torch.noise import rounding_of, without_noise
+from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
+from nodes.frameworks.torch.state import TORCH, attributes_of
+from paramserver.errors import UserError
+from paramserver_kernels.operating_system import apple_chip
+
+FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
+"""The types of parameter whose gradients float32 represents exactly."""
+WATCHED_STEPS = 16
+"""For so many steps, the run checks that the script changes no tensor without the run's knowledge."""
+MAX_PROBE_SCALE = 1024.0
+"""The largest loss scale in a probe. A GradScaler starts with one that is meant to overflow."""
+
+
+class TorchBackend(Backend):
+    """The `Backend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
+
+    def __init__(self, objects: Sequence[Any], microbatches: int | None, row_slices: int) -> None:
+        self._objects = objects
+        # The unregistered tensors that get a gradient, each with some of its values.
+        self._unknown: dict[int, tuple[Any, Any]] = {}
+        self._unknown_grads: dict[Any, Any] = {}  # their gradients from before the current probe
+        self._first_node = 0  # autograd's sequence number at the start of that probe
+        self._probed_loop: tuple[int, int] | None = None  # where a probe's backward last succeeded
+        self._optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
+        self._scalers = [one for one in objects if isinstance(one, torch.amp.GradScaler)]
+        self._find_tensors()
+        if problems := list(self._problems()):
+            raise UserError("; ".join(problems))
+        trainable = [parameter for parameter in self._names if parameter.requires_grad]
+        device = next(iter(trainable or self._names)).device
+        for scaler in self._scalers:  # this sets up its state, also in a worker without a loss
+            scaler.scale(torch.zeros((), device=device))
+        description = Description(
+            framework="torch",
+            device=_device_name(device),
+            kind=_device_name(device),
+            parameters=sum(parameter.numel() for parameter in trainable),
+            microbatches=microbatches,
+            uses_batch_statistics=any(
+                isinstance(module, torch.nn.modules.batchnorm._BatchNorm)
+                for module in self._modules.values()
+            ),
+            row_slices=row_slices,
+        )
+        self._tables = tables_of(script_of(TORCH))
+        description = self._tables.register(objects, description)
+        super().__init__(TORCH, objects, description)
+        modules = self._modules.values()
+        self.generators += [one for m in modules for one in vars(m).values() if is_generator(one)]
+
+    @property
+    def parameters(self) -> Collection[Any]:
+        """All registered parameters, frozen or not."""
+        return self._names.keys()
+
+    def _find_tensors(self) -> None:
+        """Name the modules and parameters of the objects. The script may change them between passes."""
+        modules: dict[Any, str] = {}
+        self._names: dict[Any, str] = {}
+        for number, one in enumerate(self._objects):
+            label = type(one).__name__
+            if label in modules.values():
+                label += str(number)
+            if isinstance(one, torch.nn.Module):
+                for name, module in one.named_modules(prefix=label):
+                    modules.setdefault(module, name)
+                    for own, parameter in module.named_parameters(name, recurse=False):
+                        self._names.setdefault(parameter, own)
+            elif isinstance(one, torch.Tensor) and one.is_leaf:
+                self._names.setdefault(one, f"argument {number + 1} of prepare()")
+        for group in (group for one in self._optimizers for group in one.param_groups):
+            for parameter in group["params"]:
+                if parameter not in self._names:
+                    self._names[parameter] = (
+                        f"the optimizer's tensor of shape {list(parameter.shape)}"
+                    )
+        self._modules = {name: module for module, name in modules.items()}
+        self._buffers = Buffers(self._modules)
+        self._optimized = self._count_optimized()
+
+    def _count_optimized(self) -> int:
+        return sum(len(group["params"]) for one in self._optimizers for group in one.param_groups)
+
+    def _problems(self) -> Iterator[str]:
+        if not self._names:
+            yield "prepare() needs a model or an optimizer with parameters"
+        found: dict[str, str] = {}
+        for parameter, name in self._names.items():
+            if torch.nn.parameter.is_lazy(parameter) or parameter.is_meta:
+                found.setdefault("has no values yet: call the model once before prepare()", name)
+            elif parameter.requires_grad and parameter.dtype not in FLOAT_TYPES:
+                found.setdefault(f"is {parameter.dtype}, but gradients are added in float32", name)
+        for name, module in self._modules.items():
+            if getattr(module, "max_norm", None) and isinstance(module, _EMBEDDINGS):
+                advice = (
+                    "remove it, and call weight.data.renorm_(2, 0, limit) after optimizer.step()"
+                )
+                found.setdefault(
+                    f"has max_norm, which rewrites the rows that it reads: {advice}", name
+                )
+            elif isinstance(module, _WRAPPERS):
+                found.setdefault(f"is a {type(module).__name__}: pass the model without it", name)
+        yield from (f"{name} {problem}" for problem, name in found.items())
+
+    def backward(
+        self, context: StepContext, loss: Any, weight: Any, reduction: str, options: dict[str, Any]
+    ) -> None:
+        """Compute the gradient of the current microbatch; see `TorchRun.backward`."""
+        microbatch = context.require_microbatch("run.backward()")
+        if not isinstance(loss, torch.Tensor) or loss.numel() != 1:
+            raise UserError("run.backward() needs the loss as a tensor with one element")
+        if isinstance(weight, torch.Tensor) and _is_on_accelerator(weight):
+            weight = weight.detach().reshape(()).to(loss.device, torch.float32, copy=True)
+        elif weight is not None:
+            weight = float(weight.detach() if isinstance(weight, torch.Tensor) else weight)
+        value = loss.detach().reshape(()).float()
+        if scaler := next((one for one in self._scalers if one.is_enabled()), None):
+            value = value / scaler._get_scale_async()
+        factor = microbatch.record_loss(value, weight, reduction)
+        if not isinstance(factor, torch.Tensor) and not factor:
+            return
+        if microbatch.is_probe:
+            scale = scaler.get_scale() if scaler else 1.0
+            microbatch.loss_scale = min(scale, MAX_PROBE_SCALE)
+            self._probe_backward(
+                context, microbatch, loss * (factor * microbatch.loss_scale / scale), options
+            )
+        else:
+            self._collecting.backward(loss * factor, options)
+
+    def _probe_backward(
+        self, context: StepContext, probe: Microbatch, loss: Any, options: dict[str, Any]
+    ) -> None:
+        """Compute a probe's gradient, and note the unregistered tensors that it reaches."""
+        nodes = _graph_of(loss)
+        for leaf in (getattr(node, "variable", None) for node in nodes):
+            if leaf is not None and leaf not in self._names and leaf not in self._unknown_grads:
+                self._unknown_grads[leaf] = leaf.grad
+                leaf.grad = None
+                if not context.step:
+                    self._unknown[id(leaf)] = weakref.ref(leaf), _sample(leaf)
+        is_shared = any(node._sequence_nr() < self._first_node for node in nodes)
+        if (
+            is_shared and context.step
+        ):  # it is too late to refuse, and the step needs this graph too
+            options = options | {"retain_graph": True}
+        try:
+            self._collecting.backward(loss, options)
+        except RuntimeError as error:
+            if not is_shared or self._probed_loop != (context.step, context.passes):
+                raise
+            probe.error = str(error).partition(" (")[0].partition("\n")[0]
+        self._probed_loop = context.step, context.passes
+
+    @contextlib.contextmanager
+    def probing(self, probe: Microbatch) -> Iterator[None]:
+        """Let the block compute a probe, which leaves no gradient in unregistered tensors."""
+        self._first_node = torch.autograd._get_sequence_nr()
+        probe.rounding = max(rounding_of(parameter.dtype) for parameter in self._names)
+        if any(parameter.is_cuda for parameter in self._names):  # where it is cuDNN's default
+            probe.rounding = max(probe.rounding, ROUNDING["tfloat32"])
+        try:
+            if probe.without_noise:
+                with without_noise(self._modules.values(), probe):
+                    yield
+            else:
+                yield
+        finally:
+            for tensor, grad in self._unknown_grads.items():
+                tensor.grad = grad
+            self._unknown_grads = {}
+
+    def row_gradients(self, tree: Any) -> Mapping[str, tuple[Any, Any]]:
+        """Return the ids and gradients of each sparse table."""
+        _, rows = tree
+        return dict(rows)
+
+    def attribute_checksums(self) -> dict[str, int]:
+        """Hash the modules' attributes, except possible activations, which vary on a GPU."""
+        return {
+            f"{name}.{key}": xxhash.xxh32_intdigest(encode(value, TORCH))
+            for name, module in self._modules.items()
+            for key, value in attributes_of(module).items()
+            if not (
+                isinstance(value, torch.Tensor) and value.is_floating_point() and not value.is_cpu
+            )
+        }
+
+    def gradients(self, step: int, *, stays_on_device: bool) -> TorchGradients:
+        """Begin to collect gradients, after checking that no unregistered tensor is trained."""
+        if self._optimized != self._count_optimized():
+            self._find_tensors()
+        for key, (reference, values) in list(self._unknown.items()):
+            if (tensor := reference()) is None or tensor in self._names or step > WATCHED_STEPS:
+                del self._unknown[key]
+            elif step and not torch.equal(_sample(tensor), values):
+                raise UserError(
+                    f"the script trains a tensor of shape {list(tensor.shape)} whose gradients the "
+                    "run does not add up: pass it or its model to prepare()"
+                )
+        self._collecting = GradientsWithRows(
+            self._tables,
+            self._optimizers,
+            next((scaler for scaler in self._scalers if scaler.is_enabled()), None),
+            self._names,
+            self._buffers,
+            expects_overflow=any(scaler.is_enabled() for scaler in self._scalers),
+            stays_on_device=stays_on_device,
+        )
+        return self._collecting
+
+    def tensors(self) -> ModelTensors:
+        """Return the parameters and buffers that DiLoCo synchronizes."""
+        groups = [group for one in self._optimizers for group in one.param_groups]
+        optimized = {parameter for group in groups for parameter in group["params"]}
+        tensors: ModelTensors = {}
+        for number, (parameter, name) in enumerate(self._names.items()):
+            is_trained = parameter in optimized if groups else parameter.requires_grad
+            if name in tensors:
+                name += f" ({number})"
+            tensors[name] = parameter, "trained" if is_trained else "averaged"
+        for prefix, module in self._modules.items():
+            for name, buffer in module.named_buffers(recurse=False):
+                is_cache = name in getattr(module, "_non_persistent_buffers_set", ())
+                if TORCH.is_tensor(buffer) and not is_cache:
+                    tensors[f"{prefix}.{name}"] = buffer, "buffer"
+        return tensors
+
+    def optimizer_state(self, parameter: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the tensors that the optimizers keep for a parameter."""
+        for one in self._optimizers:
+            if not isinstance(one, torch.optim.ASGD):  # which never applies its average
+                for key, value in one.state.get(parameter, {}).items():
+                    if TORCH.is_tensor(value):
+                        yield f"the state {key!r} of {type(one).__name__}", value
+
+    def assign(self, name: str, tensor: Any, values: Any) -> None:
+        """Overwrite a tensor in place."""
+        tensor.detach().copy_(torch.from_numpy(values))
+
+    def open_source(
+        self, data: Iterable[Any], generators: Generators, predict: Predict
+    ) -> BatchSource:
+        """Begin a pass over ``data``, with the modules that the models have by now."""
+        self._find_tensors()
+        return open_source(data, TORCH, generators, predict)
+
+    @contextlib.contextmanager
+    def keeping_modes(self) -> Iterator[None]:
+        """Restore each module's ``training`` flag after the block."""
+        modes = {module: module.training for module in self._modules.values()}
+        try:
+            yield
+        finally:
+            for module, training in modes.items():
+                module.training = training
+
+    @contextlib.contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Run the block with all models in evaluation mode, and without gradients."""
+        with self.keeping_modes(), torch.no_grad():
+            for one in self._objects:
+                if isinstance(one, torch.nn.Module):
+                    one.eval()
+            yield
+
+    def scalar(self, value: float) -> torch.Tensor:
+        """Return a number as a float64 tensor."""
+        return torch.tensor(value, dtype=torch.float64)
+
+    def learning_rate(self) -> float | None:
+        """Return the learning rate of the first optimizer's first group."""
+        rate = self._optimizers[0].param_groups[0].get("lr") if self._optimizers else None
+        return float(rate) if rate is not None else None
+
+    def diverged(self) -> Iterator[str]:
+        """Yield the names of the trained parameters that contain NaN or infinity."""
+        return (
+            name for p, name in self._names.items() if p.requires_grad and not p.isfinite().all()
+        )
+
+    def check_optimizer(self, optimizer: Any) -> None:
+        """Raise `UserError` if an optimizer is about to apply gradients that the run has not summed."""
+        if not any(optimizer is one for one in self._optimizers):
+            for parameter in (p for group in optimizer.param_groups for p in group["params"]):
+                if parameter.grad is not None and parameter not in self._names:
+                    raise UserError(
+                        f"{type(optimizer).__name__} trains parameters whose gradients the run does "
+                        "not add up: pass that optimizer and its model to prepare()"
+                    )
+
+
+_EMBEDDINGS = (torch.nn.Embedding, torch.nn.EmbeddingBag)
+_WRAPPERS = (torch.nn.parallel.DistributedDataParallel, torch.nn.DataParallel)
+
+
+def _is_on_accelerator(tensor: Any) -> bool:
+    """Return True if reading a tensor would wait for its device."""
+    return not tensor.is_cpu
+
+
+def _graph_of(loss: Any) -> list[Any]:
+    """Return the nodes of a loss's autograd graph."""
+    nodes = [torch.autograd.graph.get_gradient_edge(loss).node] if loss.requires_grad else []
+    seen = {None, *nodes}
+    for node in nodes:
+        for source, _ in node.next_functions:
+            if source not in seen:
+                seen.add(source)
+                nodes.append(source)
+    return nodes
+
+
+def _sample(tensor: Any) -> Any:
+    return tensor.detach().to_dense().reshape(-1)[:256].nan_to_num()
+
+
+def _device_name(device: Any) -> str:
+    name = f"{torch.backends.cpu.get_cpu_capability()} CPU, {torch.get_num_threads()} threads"
+    if chip := apple_chip():  # whose generations round differently, but look alike to PyTorch
+        name = f"{chip} {name if device.type == 'cpu' else 'GPU'}"
+    elif device.type != "cpu":
+        name = getattr(getattr(torch, device.type, None), "get_device_name", str)(device)
+    return f"PyTorch {torch.__version__} on {name}".replace(" 1 threads", " 1 thread")
