@@ -35,7 +35,7 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
     "Train": {
         "train": Command("nodes.cli.train:train", "Train a model, or resume a run."),
         "run": Command(
-            "nodes.cli.run:run", "Train with a PyTorch or JAX script.", runs_script=True
+            "nodes.cli.run:run", "Train with a PyTorch or JAX script.", takes_script=True
         ),
         "search": Command("nodes.cli.search:search", "Search for the best hyperparameters."),
         "runs": Group(
@@ -47,7 +47,7 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
         "recipes": Command("nodes.cli.config:recipes", "List the bundled recipes, or print one."),
         "summary": Command("nodes.cli.describe:summary", "Show the layers of a model."),
         "check": Command(
-            "nodes.cli.check:check", "Rehearse failures with a script.", runs_script=True
+            "nodes.cli.check:check", "Rehearse failures with a script.", takes_script=True
         ),
         "plan": Command("nodes.cli.plan:plan", "Predict a run's speed on a cluster."),
     },
@@ -62,7 +62,9 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
     "Run a cluster": {
         "start": Command("paramserver.cli.start:start", "Start a shard, which stores weights."),
         "worker": Command(
-            "nodes.cli.worker:worker", "Start a worker, which computes gradients.", runs_script=True
+            "nodes.cli.worker:worker",
+            "Start a worker, which computes gradients.",
+            takes_script=True,
         ),
         "status": Command(
             "paramserver.cli.status:status", "Show the cluster's health, peers and runs."

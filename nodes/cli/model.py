@@ -326,10 +326,12 @@ def serve(
 def _check_followable(output: Path) -> None:
     """Raise `UserError` if ``output`` is a model or a run that will never have versions."""
     from paramserver.checkpoint import newest_manifest  # slow to import
+    from paramserver.config import TableRunSpec
 
     manifest = newest_manifest(output)
     if manifest is not None and manifest.run is not None:
-        is_refused = not manifest.run.spec.follows
+        spec = manifest.run.spec
+        is_refused = not (isinstance(spec, TableRunSpec) and spec.follows)
     else:
         is_refused = output.suffix == Path(MODEL_FILE).suffix or os.path.isfile(output)
     if is_refused:

@@ -14,8 +14,16 @@ from nodes.frameworks.command import ScriptCommand
 from nodes.run import RunSettings, check_fixed_keys, restore_settings, stored_settings
 from paramserver.base import content_hash, open_file
 from paramserver.checkpoint import Checkpoint
-from paramserver.config import DilocoSpec, FilePath, Section, field_error, load, parse_size
-from paramserver.errors import BadCheckpoint, ConfigurationError
+from paramserver.config import (
+    DilocoSpec,
+    FilePath,
+    ScriptRunSpec,
+    Section,
+    field_error,
+    load,
+    parse_size,
+)
+from paramserver.errors import ConfigurationError
 
 LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 """The keys of ``cluster`` that can open a script's run to other machines.
@@ -159,8 +167,5 @@ def stored_script_config(checkpoint: Checkpoint) -> ScriptConfig:
 
     The function raises `BadCheckpoint` if the checkpoint does not belong to a script's run.
     """
-    if not checkpoint.spec.runs_script:
-        raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory} is not a script's: use `paramserver train --resume`"
-        )
-    return stored_settings(ScriptConfig, checkpoint, checkpoint.spec.recipe.get("settings"))
+    spec = checkpoint.spec_as(ScriptRunSpec)
+    return stored_settings(ScriptConfig, checkpoint, spec.recipe.get("settings"))

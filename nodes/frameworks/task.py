@@ -14,14 +14,11 @@ from nodes.frameworks.state import export_model
 from paramserver.base import pluralize, run_loop
 from paramserver.checkpoint import STATE_FILE
 from paramserver.checkpoint import export_model as export_table
-from paramserver.config import MIN_SLICE_BYTES, ScriptRunSpec, parse_table_spec
+from paramserver.config import MIN_SLICE_BYTES, ScriptRunSpec, TableSpec, parse_table_spec
 from paramserver.errors import BadCheckpoint, UserError
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import Checkpoint
-
-SLICES = 16
-"""The slices of a script's table. They hold no weights, and only place collectives on the shards."""
 
 
 def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
@@ -36,7 +33,7 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
             checkpoint.fetch(STATE_FILE, state := Path(folder, STATE_FILE))
         except BadCheckpoint as error:
             raise checkpoint.with_advice(error) from None
-        if checkpoint.spec.table.rows:
+        if checkpoint.spec.table is not None:
             run_loop(
                 export_table(checkpoint, path, lambda _, dense, __: export_model(state, dense))
             )
@@ -80,21 +77,13 @@ class ScriptTask:
             )
         if script.rows and settings.mode == "diloco":
             raise UserError(f'the mode "diloco" cannot train the sparse table {min(script.rows)}')
-        table = {
-            "size": script.row_slices if script.rows else SLICES * MIN_SLICE_BYTES // 4,
-            "min_slice_bytes": MIN_SLICE_BYTES,
-            "consistency": "bsp",
-            "microbatches": fixed or microbatches or workers,
-            "compression": settings.train.build_compression(),
-            "rows": script.sparse_tables(settings.seed),
-            "row_slices": script.row_slices,
-        }
+        microbatches = fixed or microbatches or workers
         return ScriptRunSpec(
             name=name,
             seed=settings.seed,
-            table=parse_table_spec("model", table),
+            table=self._table(microbatches),
             elastic_microbatches=not (fixed or script.uses_batch_statistics),
-            microbatches=fixed or microbatches or workers,
+            microbatches=microbatches,
             compression=settings.train.build_compression(),
             uses_diloco=settings.mode == "diloco",
             timeout=settings.cluster.timeout,
@@ -106,6 +95,22 @@ class ScriptTask:
                 "code_hash": self.code_hash,
             },
         )
+
+    def _table(self, microbatches: int) -> TableSpec | None:
+        """Return the table that holds the script's sparse tables, or None if it has none."""
+        script = self.description
+        if not script.rows:
+            return None
+        table = {
+            "size": script.row_slices,
+            "min_slice_bytes": MIN_SLICE_BYTES,
+            "consistency": "bsp",
+            "microbatches": microbatches,
+            "compression": self.settings.train.build_compression(),
+            "rows": script.sparse_tables(self.settings.seed),
+            "row_slices": script.row_slices,
+        }
+        return parse_table_spec("model", table)
 
     def explain_worker_limit(self, workers: int) -> str | None:
         """Return a note that workers beyond the first ``workers`` would be idle, or None.

@@ -21,7 +21,7 @@ from pydantic import (
 from paramserver.base import StoredFormat
 from paramserver.checkpoint.messages import FileName, StoredSlice
 from paramserver.cluster.messages import Folder
-from paramserver.config import FrozenModel, RunSpec, StoredRunSpec, TableSpec
+from paramserver.config import FrozenModel, StoredRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
 from paramserver.scheduler import SavedProgress, StoredProgress, read_progress
@@ -95,14 +95,14 @@ class Manifest(FrozenModel):
 
     Attributes:
         table: The table's name.
-        spec: The table's specification.
+        spec: The table's specification; None for a script without sparse tables, which has no table.
         owner: The ID of the only writer of the checkpoint's segment of the log. The writer is an
             attempt of a table, or the driver of a run.
         time: When the checkpoint started, in Unix seconds. The checkpoint contains every push that was
             acknowledged by then.
         shards: The number of shards that held the table.
         folder: The folder of the files that the checkpoint has written.
-        slices: The version and the files of each slice; see `has_slices`.
+        slices: The version and the files of each slice.
         opaque: Further files by name, whose content only the run's task interprets.
         run: The state of the run; None for a table of the client library.
         chain: The folders of the earlier checkpoints whose files it inherits, the newest first; see
@@ -112,7 +112,7 @@ class Manifest(FrozenModel):
     """
 
     table: Annotated[str, Field(min_length=1, max_length=200)]
-    spec: TableSpec
+    spec: TableSpec | None
     owner: str
     time: Seconds
     shards: Count
@@ -126,7 +126,9 @@ class Manifest(FrozenModel):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        slices = self.spec.slices if self.run is None or has_slices(self.run.spec) else 0
+        if self.spec is None and self.run is None:
+            raise ValueError("it describes neither a table nor a run")
+        slices = self.spec.slices if self.spec is not None else 0
         if len(self.slices) != slices or not all(one.files for one in self.slices):
             raise ValueError(f"it does not list the files of {slices} slices")
         if any(file.age > len(self.chain) for one in self.slices for file in one.files):
@@ -138,9 +140,16 @@ class Manifest(FrozenModel):
         if self.run.spec.table != self.spec:
             raise ValueError("the run's table does not match its specification")
         steps = {one.step for one in self.slices}
-        if self.spec.consistency == "bsp" and steps - {self.run.progress.updates}:
+        is_bsp = self.spec is not None and self.spec.consistency == "bsp"
+        if is_bsp and steps - {self.run.progress.updates}:
             raise ValueError("the run and its slices are not at the same step")
         return self
+
+    def table_spec(self) -> TableSpec:
+        """Return `spec` to a caller that needs a table; raise `BadCheckpoint` if there is none."""
+        if self.spec is None:
+            raise BadCheckpoint(f"checkpoint {self.folder} is a script's, and has no table")
+        return self.spec
 
     @property
     def files(self) -> dict[str, FileDigest]:
@@ -179,14 +188,6 @@ class Manifest(FrozenModel):
         return self.model_copy(update={"slices": slices, "chain": (), "parent": None})
 
 
-def has_slices(spec: RunSpec) -> bool:
-    """Return True if a run's checkpoints include its table.
-
-    A script's weights are in its workers, so its table is worth saving only if it has sparse rows.
-    """
-    return not spec.runs_script or bool(spec.table.rows)
-
-
 def slice_file_name(index: int, number: int) -> str:
     """Return the name of the file with this ``number`` among the files of slice ``index``."""
     return f"{index:04d}-{number:04d}.safetensors"
@@ -210,7 +211,10 @@ def decode_manifest(content: bytes, where: str = "the manifest") -> Manifest:
         return Manifest.model_validate_json(json.dumps(document), strict=True)
     except ValidationError as error:
         detail = error.errors(include_url=False)[0]
-        key = ".".join(map(str, detail["loc"][:4]))  # a forged key may be any text
+        path = list(detail["loc"])
+        if path[:2] == ["run", "spec"]:
+            del path[2:3]  # pydantic inserts the kind of run, which is no key of the document
+        key = ".".join(map(str, path[:4]))  # a forged key may be any text
         key = f"{key!r:.100}: " if key else ""
         raise BadCheckpoint(f"{key}{detail['msg']}") from None
     except ValueError as error:

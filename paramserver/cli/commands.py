@@ -34,12 +34,12 @@ class Command(NamedTuple):
             argument that takes several words is hidden from the generated help and described in the
             docstring, because Typer would list it with its Python type.
         summary: One line for the list of commands.
-        runs_script: True if everything after its first argument, or from ``-m`` on, is a script's.
+        takes_script: True if all after its first argument, or from ``-m`` on, is a script's.
     """
 
     target: str
     summary: str
-    runs_script: bool = False
+    takes_script: bool = False
 
     def load(self, name: str) -> Any:
         """Import the command, and return it as a Click command."""
@@ -59,7 +59,7 @@ class Command(NamedTuple):
             # Typer keeps the docstring's line breaks, which do not fit a narrow terminal.
             help=re.sub(r"(?<=\S)\n(?=\S)", " ", text),
             epilog=heading + textwrap.dedent(examples),
-            context_settings={"allow_interspersed_args": not self.runs_script},
+            context_settings={"allow_interspersed_args": not self.takes_script},
         )(_expand_option_groups(function))
         return typer.main.get_command(app)
 

@@ -35,6 +35,7 @@ from paramserver.config import (
     Attempt,
     FrozenModel,
     RunSpec,
+    TableRunSpec,
     TableSpec,
     TaskKind,
     WorkerScope,
@@ -564,7 +565,9 @@ class ClusterMap(FrozenModel):
         )
         return self.revised(members=tuple(members), tables=self.tables | {name: entry})._validated()
 
-    def with_run(self, spec: RunSpec, shards: Sequence[Member], *, replicas: int = 1) -> ClusterMap:
+    def with_run(
+        self, spec: TableRunSpec, shards: Sequence[Member], *, replicas: int = 1
+    ) -> ClusterMap:
         """Return the next revision of the map, with a new run and its table placed on ``shards``.
 
         The run's scheduler is placed on the same chain as the table's first slice.

@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from paramserver.base import POLL_INTERVAL, PROBE_TIMEOUT, ChainOwner, Clock, PeerId
 from paramserver.cluster import (
@@ -33,6 +33,8 @@ from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.service import SchedulerService
 
 log = logging.getLogger(__name__)
+
+S = TypeVar("S", bound=RunSpec)
 
 
 ConfigReader = Callable[[str], Awaitable[dict[str, object] | None]]
@@ -256,6 +258,11 @@ class SchedulerHost:
                 continue
             return spec if spec is not None and spec.attempt == run.attempt else None
         return None
+
+    async def spec_as(self, run: RunEntry, kind: type[S]) -> S | None:
+        """Fetch a run's `spec` for a worker that computes only one ``kind``; None for the other."""
+        spec = await self.spec(run)
+        return spec if isinstance(spec, kind) else None
 
     def address(self, name: str) -> str:
         """Return the address of a run's scheduler.

@@ -40,8 +40,9 @@ if TYPE_CHECKING:
         StoredDriver,
         adopt_checkpoint,
     )
-    from paramserver.training.driver.base import BaseDriver, StateListener, missing_peers
+    from paramserver.training.driver.base import BaseDriver, StateListener
     from paramserver.training.driver.best_model import link, read_validation, set_aside
+    from paramserver.training.driver.diagnosis import missing_peers
     from paramserver.training.driver.directory import (
         LOCK_FILE,
         RUNS,

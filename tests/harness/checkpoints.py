@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -22,7 +23,7 @@ from paramserver.checkpoint.manifest import FileDigest, Manifest, SavedRun, slic
 from paramserver.checkpoint.messages import SliceFile, StoredSlice
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import Checkpoint, folder_name, load_latest, open_log
-from paramserver.config.spec.run import TableRunSpec
+from paramserver.config.spec.run import RunSpec, TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.errors import StorageFailed
@@ -43,6 +44,11 @@ SPEC = TableRunSpec(
     ),
 )
 FIRST_SLICE = slice_file_name(0, 0)
+
+
+def unwritten(spec: RunSpec) -> Checkpoint:
+    """Return a checkpoint in the directory ``somewhere`` that has nothing but a specification."""
+    return Checkpoint(mock.Mock(location="."), mock.Mock(folder="somewhere"), spec, {}, Path())
 
 
 def write_file(log: CheckpointLog, folder: str, name: str, content: bytes) -> FileDigest:

@@ -19,7 +19,7 @@ from paramserver.checkpoint import (
     has_checkpoints,
     load_latest,
 )
-from paramserver.config import RowsSpec
+from paramserver.config import RowsSpec, TableRunSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training import RESULT_FILE
 
@@ -69,7 +69,8 @@ def continue_state(
     outcomes += [
         f"the ages in layer {name} start at 0, as that run had no expire_after"
         for name, spec in tables.items()
-        if spec.expire_after is not None and checkpoint.spec.table.rows[name].expire_after is None
+        if spec.expire_after is not None
+        and checkpoint.spec_as(TableRunSpec).table.rows[name].expire_after is None
     ]
     line = f"optimizer state of run {checkpoint.spec.name}: {'; '.join(outcomes)}"
     return state, f"warning: {line}" if any(obstacles.values()) else line
@@ -87,19 +88,18 @@ def _checkpoint_of(path: Path, tables: dict[str, RowsSpec]) -> Checkpoint:
             "its run is in progress or was killed: stop that run, or use `paramserver runs export`"
         )
     spec = checkpoint.spec
-    dims = {name: table.dim for name, table in spec.table.rows.items()}
-    has_tables = all(dims.get(name) == table.dim for name, table in tables.items())
-    has_data = open_model(path).metadata.get(DATA_KEY) == spec.data_fingerprint
-    if spec.runs_script or not has_tables or not has_data:
-        raise BadCheckpoint(
-            f"the checkpoints in {path.parent} are not those of a run of this model"
-        )
-    return checkpoint
+    if isinstance(spec, TableRunSpec):
+        dims = {name: table.dim for name, table in spec.table.rows.items()}
+        has_tables = all(dims.get(name) == table.dim for name, table in tables.items())
+        if has_tables and open_model(path).metadata.get(DATA_KEY) == spec.data_fingerprint:
+            return checkpoint
+    raise BadCheckpoint(f"the checkpoints in {path.parent} are not those of a run of this model")
 
 
 def _rows_obstacle(task: RecipeTask, checkpoint: Checkpoint, name: str) -> str | None:
     """Return why the optimizer state of a sparse table does not fit the new run; None if it does."""
-    old, new = checkpoint.spec.table.rows[name], task.model.sparse_tables[name]
+    old = checkpoint.spec_as(TableRunSpec).table.rows[name]
+    new = task.model.sparse_tables[name]
     if old.optimizer.name != new.optimizer.name:
         return f"that run used {old.optimizer.name}"
     if old.gradient_reduction != new.gradient_reduction:
@@ -113,7 +113,8 @@ def _dense_obstacle(
     task: RecipeTask, checkpoint: Checkpoint, path: Path, weights: Floats
 ) -> str | None:
     """Return why the state of the dense optimizer does not fit the new run; None if it does."""
-    old, new = checkpoint.spec, task.spec(checkpoint.spec.name, 1, None)
+    old = checkpoint.spec_as(TableRunSpec)
+    new = task.spec(checkpoint.spec.name, 1, None)
     for spec in (old, new):
         if spec.mode != "gradient" or spec.uses_solver:
             return "local steps and solvers do not keep it on the shards"

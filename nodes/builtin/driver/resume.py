@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +30,7 @@ from nodes.run import (
 )
 from paramserver.base import Floats
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, ObjectUrl, parse_location
+from paramserver.config import TableRunSpec
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training import Plan
 
@@ -51,7 +51,9 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
     Raises:
         BadCheckpoint: The checkpoint is corrupt, or belongs to a different model or dataset.
     """
-    spec, task, where = checkpoint.spec, plan.task, f"checkpoint {checkpoint.directory}"
+    spec = checkpoint.spec_as(TableRunSpec)
+    task = plan.task
+    where = f"checkpoint {checkpoint.directory}"
     check_same_data(checkpoint, task.recipe, task.dataset)
     if spec.table.size != task.model.size:
         raise BadCheckpoint(
@@ -97,7 +99,8 @@ def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> No
 
 def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) -> None:
     """Raise `BadCheckpoint` unless ``dataset``, the data of ``recipe``, is that of the checkpoint."""
-    before, fingerprint = checkpoint.spec.data_fingerprint, dataset.fingerprint()
+    before = checkpoint.spec_as(TableRunSpec).data_fingerprint
+    fingerprint = dataset.fingerprint()
     if before == fingerprint:
         return
     stored = Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
@@ -229,15 +232,10 @@ def stored_recipe(checkpoint: Checkpoint) -> Recipe:
     Raises:
         BadCheckpoint: It has none, or a corrupt one.
     """
-    if checkpoint.spec.runs_script:
-        home = shlex.quote(str(checkpoint.home))
-        raise BadCheckpoint(
-            f"checkpoint {checkpoint.directory} is a script's: use "
-            f"`paramserver run --resume {home} SCRIPT ARGS`"
-        )
-    if "model" not in checkpoint.spec.recipe:
+    spec = checkpoint.spec_as(TableRunSpec)
+    if "model" not in spec.recipe:
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory} has no recipe: if a custom Task wrote it, "
             "resume it from that program"
         )
-    return stored_settings(Recipe, checkpoint, checkpoint.spec.recipe)
+    return stored_settings(Recipe, checkpoint, spec.recipe)

@@ -17,6 +17,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.run import stored_settings
 from paramserver.base import Floats, content_hash, run_loop
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint, VersionReader, export_model
+from paramserver.config import TableRunSpec
 from paramserver.errors import BadCheckpoint
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ def checkpoint_model(checkpoint: Checkpoint, weights: Floats) -> SavedModel:
 def write_checkpoint_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> None:
     """Write the result of `checkpoint_model` to a model file, which has no rows yet."""
     saved = checkpoint_model(checkpoint, weights)
-    metadata = {DATA_KEY: checkpoint.spec.data_fingerprint}
+    metadata = {DATA_KEY: checkpoint.spec_as(TableRunSpec).data_fingerprint}
     write_model(path, weights, saved.model, saved.schema, saved.recipe, metadata)
 
 

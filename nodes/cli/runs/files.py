@@ -21,7 +21,7 @@ from nodes.run import CheckpointConfig, parse_path, upload_run
 from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity, run_loop
 from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
 from paramserver.cli import ClusterOptions, ClusterTarget, Json, confirm_deletion, print_result
-from paramserver.config import PeerConfig, RunSpec, parse_strict
+from paramserver.config import PeerConfig, RunSpec, ScriptRunSpec, TableRunSpec, parse_strict
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode, RunPage
 from paramserver.peer import Peer
@@ -174,7 +174,7 @@ def export(
         raise UserError(f"--output {path}: must end in .safetensors")
     if output is not None and path.exists():
         raise UserError(f"--output {path}: already exists: delete it, or choose another name")
-    if checkpoint.spec.runs_script:
+    if isinstance(checkpoint.spec, ScriptRunSpec):
         export_script_model(checkpoint, path)
     else:
         run_loop(export_model(checkpoint, path, save_recipe_model))
@@ -261,7 +261,7 @@ def _pick_up(
     from nodes.builtin import Dataset, SuccessorSession
     from nodes.errors import DataError
 
-    if spec.pause_timeout is None:
+    if not isinstance(spec, TableRunSpec) or spec.pause_timeout is None:
         raise UserError(f"run {spec.name} cannot be picked up: resume it from its last checkpoint")
     if not belongs_to(directory, spec.name):
         raise UserError(

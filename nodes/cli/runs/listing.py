@@ -22,7 +22,6 @@ from paramserver.checkpoint import CHECKPOINTS_DIR, ObjectUrl
 from paramserver.cli import ClusterOptions, Json, print_result, resolve_cluster
 from paramserver.config import (
     MAX_DOCUMENT_BYTES,
-    SCRIPT_TASK,
     Key,
     ManagerName,
     leaves,
@@ -135,14 +134,13 @@ def _local_row(path: Path) -> dict[str, Any]:
     running = is_locked(path)
     outcome = _outcome(path, running)
     recipe = _recipe(path)
-    resumes = not running and outcome.status != "done" and bool(read_checkpoint_spec(path))
-    command = f"paramserver train --resume {shlex.quote(str(path))}" if resumes else None
+    command = None
+    if not running and outcome.status != "done" and (spec := read_checkpoint_spec(path)):
+        command = spec.RESUME_COMMAND.format(shlex.quote(str(path)))
     if command is not None and recipe.get(AUTH_KEY):  # a checkpoint has no credentials
         command += f" --set {AUTH_FILE}=FILE"
     if command is not None and (manager := recipe.get(("launch", "on"))) in REMOTE_MANAGERS:
         command += f" --on {manager}  # and your options for {manager}"
-    if resumes and not recipe and read_checkpoint_spec(path).get("task") == SCRIPT_TASK:
-        command = f"paramserver run --resume {shlex.quote(str(path))} SCRIPT ARGS"
     if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):
         command = f"paramserver search --resume {shlex.quote(str(path))}"
     return {

@@ -84,7 +84,9 @@ def parse_run(run: str) -> tuple[str, Path]:
         UserError: ``run`` is neither a run's directory nor a valid name.
     """
     path = Path(run)
-    name = _recipe_run(path) or str(read_checkpoint_spec(path).get("name", ""))
+    name = _recipe_run(path)
+    if not name and (spec := read_checkpoint_spec(path)) is not None:
+        name = spec.name
     if not name and path.parent == RUNS:  # it has no files yet, or is about to be downloaded
         name = path.name
     if not is_name(name or run) or (name or run).startswith("."):
@@ -101,12 +103,12 @@ def _recipe_run(directory: Path) -> str:
     return ""
 
 
-def read_checkpoint_spec(directory: Path) -> dict[str, object]:
-    """Return the run's name and kind of task from a checkpoint in its directory; empty without one."""
+def read_checkpoint_spec(directory: Path) -> RunSpec | None:
+    """Return a run's specification from a checkpoint in its directory; None without one."""
     with contextlib.suppress(OSError, ParamserverError):
         if (manifest := newest_manifest(directory)) is not None and manifest.run is not None:
-            return {"name": manifest.run.spec.name, "task": manifest.run.spec.task}
-    return {}
+            return manifest.run.spec
+    return None
 
 
 def _only_run(target: ClusterTarget) -> str:

@@ -66,7 +66,7 @@ def extend(
 
 def read_weights(checkpoint: Checkpoint) -> Floats:
     """Return a checkpoint's dense weights, float32 [size]; raise `BadCheckpoint` if damaged."""
-    spec = checkpoint.manifest.spec
+    spec = checkpoint.manifest.table_spec()
     weights = np.empty(spec.size, np.float32)
     for index, part in enumerate(np.split(weights, spec.bounds[1:-1])):
         stored = decode(checkpoint.read_slice_file(index, 0)).get(WEIGHTS_TENSOR)
@@ -114,7 +114,7 @@ def read_increment(checkpoint: Checkpoint, store: int) -> Iterator[RowBlock]:
 def _read_layer(checkpoint: Checkpoint, index: int, store: int, layer: int) -> Iterator[RowBlock]:
     """Yield a store's records in the full copy, or in one increment, of slice ``index``."""
     stored = checkpoint.manifest.slices[index]
-    width = store_widths(checkpoint.manifest.spec)[store]
+    width = store_widths(checkpoint.manifest.table_spec())[store]
     for number, file in enumerate(stored.files[1:], 1):
         if (file.store, file.layer) == (store, layer) and file.rows:
             yield decode_rows(checkpoint.read_slice_file(index, number), stored, file, width)

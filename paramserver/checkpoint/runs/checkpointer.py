@@ -72,7 +72,7 @@ class Checkpointer:
 
     Args:
         spec: The attempt's specification.
-        router: Reaches the primaries of the run's table.
+        router: Reaches the primaries of the run's table, if it has one.
         scheduler: Returns the scheduler's address in the current cluster map.
         scratch: A local directory for temporary files.
 
@@ -133,6 +133,7 @@ class Checkpointer:
         """
         run, spec, checkpoints, started = self._calls.run, self._spec, log.checkpoints, time.time()
         position, previous = await run(log.take_over)
+        has_rows = spec.table is not None and bool(spec.table.rows)
         folders: list[str] = []
         try:
             async with self.snapshots.session(reserve=training) as pin:
@@ -159,7 +160,7 @@ class Checkpointer:
                 self._last_folder, increment = None, None
                 if parent is None:
                     await self._collect(log, keep)  # frees the room that a failed try's files take
-                elif spec.table.rows and (training or version or script_step is not None):
+                elif has_rows and (training or version or script_step is not None):
                     increment = await self._plan_increment(log, parent, version)
                 path = None if self.relays_next else _path_of(checkpoints.directory)
                 self.relays_next = bool(path and snapshot)  # in case the shards' storage fails
@@ -277,6 +278,7 @@ class Checkpointer:
 
     def new_export(self) -> ModelExport:
         """Return a `ModelExport` in which `export_snapshot` or `export_checkpoint` collects weights."""
+        assert self._spec.table is not None
         return ModelExport(self._spec.table, self._scratch, self._calls)
 
     async def export_snapshot(self, snapshot: Snapshot, export: ModelExport) -> None:
@@ -313,6 +315,7 @@ class Checkpointer:
         ``weights`` is float32 [size], and ``rows`` has the sparse tables by name. ``state`` is the
         optimizer state to continue with, or None to start it afresh.
         """
+        assert self._spec.table is not None
         state = state or OptimizerState()
         start = await self._calls.run(WarmStart, self._spec.table, weights, rows, state)
         await self._load(start.slices, "model", None, partial(self._calls.run, start.read))

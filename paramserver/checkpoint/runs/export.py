@@ -176,7 +176,10 @@ async def export_model(
         NotReady: The checkpoint cannot be read, or the file cannot be written.
     """
     manifest, calls = checkpoint.manifest, StorageCalls(None, checkpoint.spec.recovery_timeout)
-    with contextlib.closing(calls), ModelExport(manifest.spec, path.parent, calls) as export:
+    with (
+        contextlib.closing(calls),
+        ModelExport(manifest.table_spec(), path.parent, calls) as export,
+    ):
         try:
             await export.read_from(checkpoint, rows=True)
         except BadCheckpoint as error:

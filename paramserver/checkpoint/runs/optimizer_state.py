@@ -70,7 +70,8 @@ class OptimizerState:
             BadCheckpoint: The checkpoint is damaged.
             NotReady: It cannot be read, or the temporary directory has no room for the copy.
         """
-        spec, parts = checkpoint.spec.table, {}
+        spec = checkpoint.manifest.table_spec()
+        parts = {}
         updates = max(one.updates for one in checkpoint.manifest.slices)
         steps = {name: spec.rows[name].initial_step + updates for name in optimizers}
         for store, (name, old) in enumerate(spec.sparse_tables):
@@ -151,7 +152,7 @@ class OptimizerState:
 
 def _add_dense_state(path: Path, checkpoint: Checkpoint) -> None:
     """Add the arrays of a checkpoint's dense optimizer to a file, one slice at a time."""
-    spec = checkpoint.spec.table
+    spec = checkpoint.manifest.table_spec()
     names = [f"{_DENSE}{index}" for index in range(state_count(spec.optimizer.name))]
     added = dict.fromkeys(names, TensorInfo("F32", (spec.size,)))
     try:

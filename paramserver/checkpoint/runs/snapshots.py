@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from paramserver.base import gather_or_cancel
-from paramserver.checkpoint.manifest import has_slices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.client import Router
 from paramserver.config import RunSpec
@@ -210,7 +209,7 @@ class RunSnapshots:
         reply = await self._request(TakeSnapshot(run=self.spec.name, ahead=0, committed=step))
         if reply.state is None:
             raise NotReady(f"the scheduler of run {self.spec.name} has no state for step {step}")
-        return reply.state, await pin(step) if has_slices(self.spec) else None
+        return reply.state, await pin(step) if self.spec.table is not None else None
 
     async def _snapshot_at(self, step: int, pin: Pin) -> tuple[dict[str, object], Snapshot]:
         """Return the scheduler's state and a snapshot of the table, both from the start of ``step``.

@@ -146,7 +146,9 @@ class VersionReader:
             One block for each sparse table, float32 [n, width]. The result is None if no intact
             increments lead from one version to the other, so the caller must read ``new`` in full.
         """
-        blocks = [RowBlock.empty(table.width) for _, table in new.manifest.spec.sparse_tables]
+        blocks = [
+            RowBlock.empty(table.width) for _, table in new.manifest.table_spec().sparse_tables
+        ]
         folder: str | None = new.manifest.folder
         newer: list[Checkpoint] = []
         try:

@@ -57,6 +57,7 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
             continue
         try:
             manifest = log.read(newest)
+            spec = manifest.table_spec().model_dump(mode="json", exclude_defaults=True)
         except UnsupportedFormat as error:
             errors.append(str(error))
             continue
@@ -65,7 +66,6 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
                 raise NotReady(f"a checkpoint in {log.location} was just replaced: retry") from None
             errors.append(str(with_advice(error, log)))
             continue
-        spec = manifest.spec.model_dump(mode="json", exclude_defaults=True)
         found = listing.next.segment, str(newest), manifest.time, manifest.shards, spec
         tables.append(StoredTable(manifest.table, folder, *found))
     return tables, errors

@@ -177,7 +177,7 @@ def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:
     entry = cluster_map.tables[name]
     is_saved = entry.storage is not None or cluster_map.run_of(name) is not None
     size = shadow_bytes(entry.spec) + (checkpoint_bytes(entry.spec) if is_saved else 0)
-    if any(run.table_name == name and run.diloco is not None for run in view.runs.values()):
+    if any(run.table_name == name and run.uses_diloco for run in view.runs.values()):
         size += ROUND_COPIES * ITEMSIZE * entry.spec.size
     if len({peer.member.host for peer in view.present.values() if peer.roles}) > 1:
         size += gradient_bytes(entry.spec, len({block.chain[0] for block in entry.blocks}))

@@ -216,6 +216,10 @@ class RunSpec(FrozenModel):
         def microbatches(self) -> int:
             """The number of microbatches per step with which the run starts."""
 
+        @property
+        def uses_diloco(self) -> bool:
+            """True if the workers train on their own between rounds of DiLoCo."""
+
     @model_validator(mode="after")
     def _check_workers(self) -> Self:
         if self.max_workers is not None and self.max_workers < self.min_workers:
@@ -229,11 +233,6 @@ class RunSpec(FrozenModel):
 
         Only runs that use compression or DiLoCo have such a note.
         """
-
-    @property
-    def runs_script(self) -> bool:
-        """True if the workers run a user's script, which owns the optimizer and the data."""
-        return self.task == SCRIPT_TASK
 
     @property
     def heartbeat_interval(self) -> float:
@@ -325,6 +324,11 @@ class TableRunSpec(RunSpec):
         return self.table.microbatches
 
     @property
+    def uses_diloco(self) -> bool:
+        """True if the workers train on their own between rounds of DiLoCo."""
+        return self.diloco is not None
+
+    @property
     def approximation(self) -> str | None:
         """Why the run's results are not bit-identical; see `RunSpec.approximation`."""
         if self.diloco is not None:
@@ -388,7 +392,7 @@ class ScriptRunSpec(RunSpec):
     """The specification of a run of a user's script, in which every worker holds the whole state.
 
     The script owns the optimizer and the data, so the run learns its numbers of examples, steps and
-    epochs only from the workers' reports. Its ``table`` holds nothing but the script's sparse tables.
+    epochs only from the workers' reports. Its ``table`` is None unless the script has sparse tables.
 
     Attributes:
         microbatches: The number of microbatches per step with which the run starts.
@@ -404,25 +408,11 @@ class ScriptRunSpec(RunSpec):
     compression: Compression | None = None
     uses_diloco: bool = False
 
-    # The scheduler still reads these attributes of a table run.
-    staleness: ClassVar = 4
-    batch_size: ClassVar = 128
-    local_steps: ClassVar = 1
-    diloco: ClassVar = None
-    epochs: ClassVar = 5
-    pretraining: ClassVar = ()
-    pretraining_epochs: ClassVar = 0
-    examples: ClassVar = 1
-    test_examples: ClassVar = 0
-    validation_examples: ClassVar = 0
-    early_stopping: ClassVar = EarlyStoppingSpec()
-    untrained_loss: ClassVar = None
-    data_fingerprint: ClassVar = ""
-    warm_start: ClassVar = False
-    follows: ClassVar = False
-    uses_solver: ClassVar = False
-    optimizer: ClassVar = Optimizer()
-    pretraining_layer_at: ClassVar = TableRunSpec.pretraining_layer_at
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.table is not None and not (self.table.rows and self.table.consistency == "bsp"):
+            raise ValueError("a script's table must have sparse tables, and use BSP")
+        return self
 
     @property
     def approximation(self) -> str | None:
@@ -443,11 +433,15 @@ def _kind_of(spec: object) -> type[TableRunSpec] | type[ScriptRunSpec]:
     return ScriptRunSpec if task == SCRIPT_TASK else TableRunSpec
 
 
-StoredRunSpec = Annotated[
-    Annotated[TableRunSpec, Tag("TableRunSpec")] | Annotated[ScriptRunSpec, Tag("ScriptRunSpec")],
-    Discriminator(lambda spec: _kind_of(spec).__name__),
-]
-"""The type of a field that stores a specification of either kind in another document."""
+if TYPE_CHECKING:
+    StoredRunSpec = RunSpec
+    """The type of a field that stores a specification of either kind in another document."""
+else:
+    StoredRunSpec = Annotated[
+        Annotated[TableRunSpec, Tag("TableRunSpec")]
+        | Annotated[ScriptRunSpec, Tag("ScriptRunSpec")],
+        Discriminator(lambda spec: _kind_of(spec).__name__),
+    ]
 
 
 def parse_run_spec(document: object) -> RunSpec:

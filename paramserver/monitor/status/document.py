@@ -111,6 +111,7 @@ class ListedRun(TypedDict):
         task: Its kind of task.
         scheduler: The name of the peer that serves it, whose status document has its progress.
         workers: The names of the workers that are allotted to it.
+        reducers: For a script, the names of the peers that add up its gradients.
         waits_for: What the run is waiting for. It is set while other runs occupy all workers that this
             run could use, and while this run is paused because it has no driver.
         state: The run's progress. Only ``paramserver status`` asks the scheduler for it.
@@ -122,6 +123,7 @@ class ListedRun(TypedDict):
     task: str
     scheduler: str
     workers: list[str]
+    reducers: list[str]
     waits_for: str | None
     state: NotRequired[RunDocument | None]
     error: NotRequired[str]
@@ -296,6 +298,7 @@ def _list_runs(cluster_map: ClusterMap, members: Collection[MemberInfo]) -> list
                 if run.workers is not None
                 else (member.name for member in members if member.serves(run.name, run.task))
             ),
+            reducers=sorted(peer.name for peer in cluster_map.reducers(run.name)),
             waits_for=run.waits_for,
         )
         for run in cluster_map.runs.values()

@@ -28,7 +28,7 @@ def format_status(status: Status, coordinator: str | None) -> list[str]:
     members, tables = status["members"].values(), status["map"]["tables"]
     multi_host = not all(is_local(member.address) for member in members)
     rows = [
-        (f"  {one.name}", one.address, _duties(one, tables, coordinator), _page(one, multi_host))
+        (f"  {one.name}", one.address, _duties(one, status, coordinator), _page(one, multi_host))
         for one in members
     ]
     problems = [f"  problem: {problem['message']}" for problem in status["health"]["problems"]]
@@ -86,10 +86,9 @@ def format_tables(tables: Mapping[str, TableDocument]) -> list[str]:
     return lines
 
 
-def _duties(
-    member: MemberInfo, tables: Mapping[str, TableDocument], coordinator: str | None
-) -> str:
+def _duties(member: MemberInfo, status: Status, coordinator: str | None) -> str:
     """Describe a peer's roles, and whether it is giving them up."""
+    tables = status["map"]["tables"]
     own = [one for table in tables.values() for one in table["peers"] if one["name"] == member.name]
     counts = {
         "primary slice": sum(one["slices"] for one in own),
@@ -101,6 +100,7 @@ def _duties(
         f"shard ({held or 'no slices'})": is_shard,
         f"placement group {member.placement_group}": is_shard and member.placement_group,
         f"worker ({member.device or 'unknown device'})": "worker" in member.roles,
+        "reducer": any(member.name in run["reducers"] for run in status["runs"]),
         "coordinator": member.name == coordinator,
         "driver": member.driver,
         "draining": member.leaving,

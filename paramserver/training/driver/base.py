@@ -5,36 +5,30 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
 from paramserver.base import (
-    PROBE_TIMEOUT,
     PauseAwareClock,
-    describe_shortfall,
     echo,
     pluralize,
     root_cause,
 )
 from paramserver.checkpoint import RunLog, open_log
 from paramserver.client import SCHEDULER_UNAVAILABLE
-from paramserver.cluster import MAX_QUEUED_RUNS, STARVED, ClusterMap, MemberInfo, read_map
-from paramserver.cluster.messages import Probe
+from paramserver.cluster import MAX_QUEUED_RUNS, STARVED
 from paramserver.config import RunSpec
 from paramserver.errors import (
     BadVersion,
     Diverged,
     NoContact,
     ParamserverError,
-    RequestFailed,
     ShardFull,
     SlicesLost,
-    StoreError,
     TryAgain,
     UnknownTable,
-    error_class,
 )
 from paramserver.scheduler import (
     RunDocument,
@@ -45,7 +39,14 @@ from paramserver.scheduler.messages import (
     StopRun,
 )
 from paramserver.training.context import PeerContext
+from paramserver.training.driver.diagnosis import (
+    explain_no_contact,
+    missing_peers,
+    probe_shards,
+    raise_outcome,
+)
 from paramserver.training.driver.ownership import (
+    last_attempt,
     read_submitted,
     taken_over,
     wait_for_turn,
@@ -239,18 +240,6 @@ class BaseDriver(ABC):
         """Return the end of the error message of a run that diverged before it had saved a model."""
         return "no model was saved before that"
 
-    def _explain_no_contact(self) -> str | None:
-        """Name a worker that is in the cluster although the scheduler never heard from it, if any."""
-        spec, members = self._spec, self._peer.coordinator.members.current
-        workers = sorted(name for name in members if members[name].serves(spec.name, spec.task))
-        if not workers or (scheduler := self._peer.view.map.scheduler(spec.name)) is None:
-            return None
-        return (
-            f"worker {workers[0]} has joined the cluster, but did not reach the run's scheduler at "
-            f"{scheduler.address} within {spec.recovery_timeout:g} s: on that worker's machine, "
-            "test the network with `paramserver doctor --join` (or --zookeeper)"
-        )
-
     def _can_resume(self, result: Result) -> bool:
         """Return True if a failed run should get a final checkpoint, so that it can be resumed.
 
@@ -288,19 +277,14 @@ class BaseDriver(ABC):
     async def _choose_attempt(self, previous: RunSpec | None) -> RunSpec:
         """Return the specification to submit, given the one that is in the coordinator."""
         # An attempt that died before its first checkpoint may still be there, half restored.
-        last = max(await self._last_attempt(), previous.attempt if previous else -1)
+        placed = await last_attempt(self._peer, self._spec.name)
+        last = max(placed, previous.attempt if previous else -1)
         return self._spec.model_copy(update={"attempt": max(self._spec.attempt, last + 1)})
 
     async def _begin_attempt(self) -> None:
         """Remove what earlier attempts have left, once this one is submitted."""
         # Any earlier, the leader could reject the old configuration a second time.
         await self._peer.coordinator.records.delete_outcome(self._spec.name)
-
-    async def _last_attempt(self) -> int:
-        """Return the run's last attempt in the cluster map, which this peer may not have yet."""
-        document, name = await self._peer.coordinator.records.map_document(), self._spec.name
-        maps = self._peer.view.map, document.parse(read_map) if document is not None else None
-        return max(one.last_attempt(name) for one in maps if isinstance(one, ClusterMap))
 
     def _check_tenure(self) -> None:
         """Check that the run in the cluster map is this driver's.
@@ -342,7 +326,7 @@ class BaseDriver(ABC):
         finally:
             self._stop_timeout = None
         if result.failed_with(NoContact):
-            result.error = self._explain_no_contact() or result.error
+            result.error = explain_no_contact(self._peer, self._spec) or result.error
         return state
 
     async def _poll_scheduler(
@@ -371,10 +355,10 @@ class BaseDriver(ABC):
                     raise SlicesLost(str(directive.state["error"]))
                 await saver.unblock(directive)
                 if directive.state["steps"] == result.steps and not directive.finished:
-                    await self._probe_replicas()
+                    await probe_shards(self._peer, self._spec)
             except SCHEDULER_UNAVAILABLE as error:
                 await self._resubmit_if_wiped()
-                await self._raise_outcome()
+                await raise_outcome(self._peer, self._spec)
                 failing_since = self._record_failure(failing_since, error)
                 await self._peer.maps.wait_for_newer(self._peer.view.map.revision, 0.2)
                 continue
@@ -406,30 +390,6 @@ class BaseDriver(ABC):
         finally:
             self._long_poll = None
 
-    async def _probe_replicas(self) -> None:
-        """Check that a stalled run's replicas are alive while the coordinator is down.
-
-        Without a coordinator there is no failover, so a run can stall while its scheduler responds.
-
-        Raises:
-            RequestFailed: A peer that holds the run's slices or scheduler state does not respond.
-        """
-        if self._peer.coordinator.state == "connected":
-            return
-        chains = self._peer.view.map.chains_of_run(self._spec.name)
-        for member in dict.fromkeys(member for chain in chains for member in chain.members):
-            try:
-                reply = await self._peer.pool.request(
-                    member.address, Probe(), timeout=PROBE_TIMEOUT
-                )
-            except ParamserverError:
-                reply = None
-            if reply is None or (reply.name, reply.incarnation) != member.id:
-                raise RequestFailed(
-                    f"{member.name} at {member.address} does not respond, and failover is impossible "
-                    "while the coordinator is down"
-                )
-
     async def _detect_lost_slices(self, work: Callable[[], Awaitable[None]]) -> None:
         """Await ``work``. If it fails because the leader aborted the run, raise the leader's error.
 
@@ -438,7 +398,7 @@ class BaseDriver(ABC):
         try:
             await work()
         except UnknownTable:
-            await self._raise_outcome()
+            await raise_outcome(self._peer, self._spec)
             raise
 
     async def _resubmit_if_wiped(self) -> None:
@@ -497,17 +457,6 @@ class BaseDriver(ABC):
     def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
         """Return how the user has set the ``current`` microbatches, and can set the ``wanted`` ones."""
 
-    async def _raise_outcome(self) -> None:
-        """Raise the error with which the leader aborted this attempt, if it did."""
-        try:
-            outcome = await self._peer.coordinator.records.get_outcome(self._spec.name)
-        except StoreError as error:
-            log.debug("the coordinator is unreachable: %s", error)
-            return
-        if outcome is not None and outcome.get("attempt", self._spec.attempt) == self._spec.attempt:
-            message = outcome.get("error", "the leader aborted the run: its driver seemed dead")
-            raise error_class(ParamserverError.exit_code, str(outcome.get("cause")))(str(message))
-
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
         """Record a failed request, and return the time of the first of the consecutive failures.
 
@@ -558,18 +507,3 @@ class BaseDriver(ABC):
             return  # the cluster is gone, or its leader will notice that this driver is
         if not self.plan.tenure:
             await withdraw(self._peer, self._spec.name, 0, self._spec.attempt)
-
-
-def missing_peers(
-    members: Collection[MemberInfo], run: str, task: str, workers: int, shards: int
-) -> str | None:
-    """Describe the shortfall of `members` against the numbers of workers and shards that a run needs.
-
-    Only the workers that can compute for the run with this name and kind of task count.
-
-    Returns:
-        A text such as "2 workers, has 1", or None if there are enough of both.
-    """
-    has_workers = sum(member.serves(run, task) for member in members)
-    has_shards = sum("shard" in member.roles and not member.leaving for member in members)
-    return describe_shortfall({"worker": (workers, has_workers), "shard": (shards, has_shards)})

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from paramserver.base import MAX_RETRY_DELAY
 from paramserver.client import SCHEDULER_UNAVAILABLE
-from paramserver.cluster import Coordinator, Document, Records
+from paramserver.cluster import ClusterMap, Coordinator, Document, Records, read_map
 from paramserver.config import RunSpec, TableRunSpec, parse_run_spec
 from paramserver.errors import InvalidDocument, LockLost, ParamserverError, UserError
 from paramserver.scheduler.messages import AwaitDirective
@@ -60,6 +60,13 @@ def taken_over(run: str) -> LockLost:
         f"another driver has taken over run {run}, because this one seemed gone: see "
         f"`paramserver runs attach {run}`"
     )
+
+
+async def last_attempt(peer: PeerContext, name: str) -> int:
+    """Return the run's last attempt in the cluster map, which this peer may not have yet."""
+    document = await peer.coordinator.records.map_document()
+    maps = peer.view.map, document.parse(read_map) if document is not None else None
+    return max(one.last_attempt(name) for one in maps if isinstance(one, ClusterMap))
 
 
 async def wait_for_turn(peer: PeerContext, spec: RunSpec, previous: RunSpec | None) -> None:

@@ -36,7 +36,7 @@ from paramserver.checkpoint import (
     parse_location,
     row_counts,
 )
-from paramserver.config import MAX_DOCUMENT_BYTES, FrozenModel
+from paramserver.config import MAX_DOCUMENT_BYTES, FrozenModel, TableRunSpec
 from paramserver.errors import DirectoryInUse, TryAgain, UserError
 from paramserver.training.driver.directory import RunDirectory, is_locked
 from paramserver.training.result import RESULT_FILE, Result
@@ -192,8 +192,9 @@ def _with_settings_of(newest: Checkpoint, old: Checkpoint) -> Checkpoint:
     folder that it has left, or delete the versions that a longer retention was to keep.
     """
     run = dict(old.run)
-    if newest.spec.batch_size != old.spec.batch_size:
-        run["batch_size"] = newest.spec.batch_size
+    batch_size = newest.spec_as(TableRunSpec).batch_size
+    if batch_size != old.spec_as(TableRunSpec).batch_size:
+        run["batch_size"] = batch_size
     return replace(old, spec=newest.spec, run=run)
 
 

@@ -30,9 +30,9 @@ class ScriptSaver(RunSaver):
     The newest state stays on the driver's disk, also if its commit has failed. When the run ends, that
     state therefore gets the same retries as any final checkpoint, and the model is exported from it.
 
-    The workers exit as soon as the scheduler knows that the script has ended. If the scheduler is lost
-    before the driver hears that too, no worker is left for another attempt. So the driver takes all
-    that it needs to finish alone before it acknowledges the last state.
+    The workers exit as soon as the scheduler knows that the script has ended. If a slice of a sparse
+    table is lost just then, the leader aborts the run, and no worker is left for another attempt. So
+    the driver takes all that it needs to finish alone before it acknowledges the last state.
 
     Attributes:
         ending: The run's final status, once the script's last state is committed.
@@ -59,7 +59,7 @@ class ScriptSaver(RunSaver):
     async def fetch_ending(self, status: str, timeout: Callable[[], float]) -> RunDocument:
         """Fetch the run's status document, and return it marked as finished with ``status``.
 
-        With it, the driver can finish the run even if the scheduler is lost after the script has ended.
+        With it, the driver can finish the run even if it is aborted after the script has ended.
         """
 
         async def fetch() -> RunDocument:
@@ -103,17 +103,24 @@ class ScriptSaver(RunSaver):
             await super().save_final(result, timeout)
 
     async def _export(self, result: Result, checkpoint: Checkpoint | None, *, final: bool) -> None:
-        checkpointer = self._checkpointer
-        with checkpointer.new_export() as rows:
-            if self._spec.table.rows and checkpoint is not None:
-                await checkpointer.export_checkpoint(checkpoint, rows)
-            elif self._spec.table.rows and self._state is not None:
-                async with checkpointer.snapshots.session(export=True) as pin:
-                    await checkpointer.export_snapshot(await pin(self._state[1]), rows)
-            await self._blocking(self._write_script_model, None if final else checkpoint, rows)
+        with contextlib.ExitStack() as stack:
+            rows = None
+            if self._spec.table is not None:
+                rows = stack.enter_context(self._checkpointer.new_export())
+                await self._collect_rows(checkpoint, rows)
+            await self._blocking(self._write_model, None if final else checkpoint, rows)
         result.model_file = str(self._output / MODEL_FILE)
 
-    def _write_script_model(self, checkpoint: Checkpoint | None, rows: ModelExport) -> None:
+    async def _collect_rows(self, checkpoint: Checkpoint | None, rows: ModelExport) -> None:
+        """Read the rows of ``checkpoint``, or else download those that belong to the newest state."""
+        checkpointer = self._checkpointer
+        if checkpoint is not None:
+            await checkpointer.export_checkpoint(checkpoint, rows)
+        elif self._state is not None:
+            async with checkpointer.snapshots.session(export=True) as pin:
+                await checkpointer.export_snapshot(await pin(self._state[1]), rows)
+
+    def _write_model(self, checkpoint: Checkpoint | None, rows: ModelExport | None) -> None:
         """Write the model of ``checkpoint``, or else of the newest state, with the same step's rows."""
         try:
             with tempfile.TemporaryDirectory(prefix=".checkpoint-", dir=self._output) as folder:
@@ -122,6 +129,10 @@ class ScriptSaver(RunSaver):
                     checkpoint.fetch(STATE_FILE, file)
                 elif self._state is not None:
                     file = self._state[0]
-                rows.save(self._output / MODEL_FILE, partial(self._plan.task.export_model, file))
+                write = partial(self._plan.task.export_model, file)
+                if rows is None:
+                    write(self._output / MODEL_FILE)
+                else:
+                    rows.save(self._output / MODEL_FILE, write)
         except (OSError, NotReady) as error:
             raise StorageFailed(f"cannot write the model in {self._output}: {error}") from error

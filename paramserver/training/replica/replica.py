@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
@@ -58,14 +59,14 @@ class ScriptReplica:
         spec: The run.
         start: The state to continue from, or None to start at the script's top. The script must go to
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
-        rows: The run's sparse tables.
     """
 
     def __init__(
         self, session: Session, store: StateStore, plan: ReplicaPlan, start: Path | None
     ) -> None:
         self.spec, self.start = session.spec, start
-        self._session, self._store, self.rows = session, store, ReplicaRows(session)
+        self._session = session
+        self._store = store
         self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
         self._count = 0  # the collectives under the adopted plan
         self._current: Collective | None = None
@@ -85,6 +86,11 @@ class ScriptReplica:
         self._closing_step: int | None = None  # of the last boundary, if it asked for a checkpoint
         self._is_stopping = False
         session.spawn(self._stop_between_boundaries())
+
+    @cached_property
+    def rows(self) -> ReplicaRows:
+        """The access to the sparse tables, which only a script that has some may use."""
+        return ReplicaRows(self._session)
 
     @property
     def is_main(self) -> bool:
@@ -375,7 +381,7 @@ class ScriptReplica:
             self._checkpoint = max(self._checkpoint, session.state.checkpoint)
             session.add_record(ScriptRecord("saved", session.step))
         self._publishing = session.spawn(self._publish(state, purpose))
-        if outcome is not None or (purpose.checkpoint and self.spec.table.rows):
+        if outcome is not None or (purpose.checkpoint and self.spec.table is not None):
             await session.until(lambda: self._publishing is None)
         if outcome is not None:
             await self._say_goodbye(outcome)

@@ -114,7 +114,9 @@ class ScriptRole:
         """Wait until the cluster allots this worker to an attempt of its run that it can reach."""
         name, limit, absent = str(self.scope.run), peer.config.cluster.recovery_timeout, 0.0
         while not self._leaving:
-            if (entry := self._entry(peer)) and (spec := await peer.runs.spec(entry)):
+            if (entry := self._entry(peer)) and (
+                spec := await peer.runs.spec_as(entry, ScriptRunSpec)
+            ):
                 await wait_for_primaries(peer, spec, lambda: self._leaving)
                 if peer.view.map.has_run(spec.name, spec.attempt) and not self._leaving:
                     return spec
@@ -161,6 +163,6 @@ async def _start(session: Session, store: StateStore) -> ScriptReplica:
     session.spawn(fetch())
     await session.until(lambda: start)
     replica = ScriptReplica(session, store, plan, start[0])
-    if replica.start is None and session.spec.table.rows:
+    if replica.start is None and session.spec.table is not None:
         await replica.rows.initialize()
     return replica

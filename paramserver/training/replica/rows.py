@@ -35,7 +35,9 @@ class ReplicaRows:
     """
 
     def __init__(self, session: Session) -> None:
-        self._session, self._spec = session, session.spec.table
+        assert session.spec.table is not None
+        self._session = session
+        self._spec = session.spec.table
         self._client = TableClient(run_router(session.peer, session.spec), session.me)
         self._zeros = np.zeros(self._spec.size, np.float32)
 

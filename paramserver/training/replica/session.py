@@ -96,7 +96,8 @@ class Session:
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
         self.news: dict[str, Any] = {}
         address = partial(peer.runs.address, spec.name)
-        data, host = spec.data_fingerprint, peer.address.rpartition(":")[0]
+        data = ""  # a script loads its own data, which therefore has no fingerprint
+        host = peer.address.rpartition(":")[0]
         self._reporter = Reporter(spec, me, device, kind, data, peer.pool, address, host)
         self._activity: Activity = "script"
         self._since, self._longest = self.clock(), 0.0

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from paramserver.base import MIN_RETRY_DELAY, PauseAwareClock, PeerId
 from paramserver.client import PushResult
-from paramserver.config import TableRunSpec
+from paramserver.config import RunSpec
 from paramserver.errors import (
     ModelTooLarge,
     Moved,
@@ -136,7 +136,7 @@ class Reporter:
         has_reported_work: True once the scheduler has acknowledged completed work.
     """
 
-    spec: TableRunSpec
+    spec: RunSpec
     me: PeerId
     device: str
     kind: str

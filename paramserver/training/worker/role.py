@@ -19,7 +19,7 @@ from paramserver.base import (
     new_identity,
 )
 from paramserver.cluster import RunEntry
-from paramserver.config import RECIPE_TASK, TableRunSpec, WorkerScope
+from paramserver.config import RECIPE_TASK, RunSpec, TableRunSpec, WorkerScope
 from paramserver.errors import Banned, ParamserverError, StoreError, TryAgain
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.context import PeerContext, run_router, wait_for_primaries
@@ -205,7 +205,7 @@ class WorkerRole:
                 pass
 
         past = self._history.setdefault((run.name, run.attempt), _Participation())
-        if (spec := await peer.runs.spec(run)) is None:
+        if (spec := await peer.runs.spec_as(run, TableRunSpec)) is None:
             # The run has ended, or its driver is about to submit a lost configuration again.
             await peer.view.changes.until(is_moved, POLL_INTERVAL)
             return
@@ -333,9 +333,7 @@ class WorkerRole:
         finally:
             await cancel_and_wait(heartbeats)
 
-    def _reporter(
-        self, me: PeerId, peer: PeerContext, spec: TableRunSpec, fingerprint: str
-    ) -> Reporter:
+    def _reporter(self, me: PeerId, peer: PeerContext, spec: RunSpec, fingerprint: str) -> Reporter:
         address = partial(peer.runs.address, spec.name)
         kind, host = self._backend.kind, peer.address.rpartition(":")[0]
         return Reporter(spec, me, self.device, kind, fingerprint, peer.pool, address, host)

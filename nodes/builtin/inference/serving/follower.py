@@ -36,7 +36,7 @@ from paramserver.checkpoint import (
     read_rows,
     read_weights,
 )
-from paramserver.config import RowBlock
+from paramserver.config import RowBlock, TableRunSpec
 from paramserver.errors import BadCheckpoint, ParamserverError, UnknownVersion, UserError
 from paramserver_kernels.engine.interface import Engine
 
@@ -195,7 +195,9 @@ class Follower:
             kind, changes = await self._read_changes(held.checkpoint, new, model.tables)
         else:
             saved = await self._read(new, checkpoint_model, new, weights)
-            tables = {name: LiveRows(spec) for name, spec in new.manifest.spec.sparse_tables}
+            tables = {
+                name: LiveRows(spec) for name, spec in new.manifest.table_spec().sparse_tables
+            }
             model = await self._service.batcher.between_batches(
                 lambda: LiveModel(self._output, saved, tables, self._engine)
             )
@@ -264,5 +266,6 @@ def _own_bytes(checkpoint: Checkpoint) -> int:
 
 def _model_identity(checkpoint: Checkpoint) -> tuple[object, ...]:
     """Return what two checkpoints must share for one's model to be updated to the other's."""
-    spec, info = checkpoint.spec, checkpoint.manifest.opaque.get(MODEL_INFO_FILE)
+    spec = checkpoint.spec_as(TableRunSpec)
+    info = checkpoint.manifest.opaque.get(MODEL_INFO_FILE)
     return spec.name, spec.table.rows, spec.recipe.get("model"), spec.recipe.get("data"), info

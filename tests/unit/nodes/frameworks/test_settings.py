@@ -1,13 +1,13 @@
 """A script's run refuses settings without an effect, and keeps the others when it resumes."""
 
-from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from nodes.frameworks.settings import load_script_config
+from paramserver.config import ScriptRunSpec
 from paramserver.errors import ConfigurationError
+from tests.harness.checkpoints import unwritten
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ def test_settings_without_an_effect_are_refused(sets: list[str], message: str) -
 
 def checkpoint_with(*sets: str) -> Any:
     recipe = {"settings": load_script_config(sets, {}).dump()}
-    return SimpleNamespace(spec=SimpleNamespace(recipe=recipe, runs_script=True), directory=Path())
+    return unwritten(ScriptRunSpec(name="r", recipe=recipe))
 
 
 def test_settings_survive_a_resume() -> None:

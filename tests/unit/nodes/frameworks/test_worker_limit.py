@@ -20,9 +20,7 @@ def test_the_limit_is_that_of_the_run() -> None:
     for workers in (2, 9):
         spec = script.spec("run", workers, None)
         assert not spec.elastic_microbatches
-        assert f"{spec.table.microbatches} microbatches" in str(
-            script.explain_worker_limit(workers)
-        )
+        assert f"{spec.microbatches} microbatches" in str(script.explain_worker_limit(workers))
 
 
 def test_no_limit_or_a_chosen_one_needs_no_explanation() -> None:

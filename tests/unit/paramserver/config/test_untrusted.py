@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.config.spec.run import TableRunSpec
+from paramserver.config.spec.run import ScriptRunSpec, TableRunSpec, parse_run_spec
 from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.config.untrusted import parse_strict
 from paramserver.errors import InvalidDocument
@@ -45,3 +45,16 @@ def test_invalid_value_gives_a_one_line_error(learning_rate: object) -> None:
     assert text.startswith("optimizer.learning_rate: must be")
     assert text.isprintable()
     assert len(text) < 400
+
+
+def test_the_task_selects_the_kind_of_run() -> None:
+    script = ScriptRunSpec(name="r", microbatches=3)
+    document = script.model_dump(mode="json")
+    assert parse_run_spec(document) == script
+    assert isinstance(parse_run_spec(SPEC | {"task": "custom"}), TableRunSpec)
+    with pytest.raises(InvalidDocument, match="epochs: unknown key"):
+        parse_run_spec(document | {"epochs": 3})
+    with pytest.raises(InvalidDocument, match="must have sparse tables"):
+        parse_run_spec(document | {"table": {"size": 4, "consistency": "bsp"}})
+    with pytest.raises(InvalidDocument):
+        parse_run_spec(["script"])

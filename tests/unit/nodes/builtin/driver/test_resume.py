@@ -14,7 +14,7 @@ from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import load_latest, open_log
 from paramserver.errors import BadCheckpoint, ConfigurationError
 from paramserver.training.driver.plan import Plan, Resume
-from tests.harness.checkpoints import manifest_path, prepare, save
+from tests.harness.checkpoints import SPEC, manifest_path, prepare, save, unwritten
 from tests.harness.cluster import plan_of
 from tests.harness.cluster import recipe_of as small
 
@@ -26,8 +26,8 @@ def stored(**changes: Any) -> Any:
         del layer["type"]
     del recipe["model"]["input_shape"], recipe["device"]["memory"], recipe["device"]["tune"]
     recipe["train"].update(changes)
-    spec, run = SimpleNamespace(recipe=recipe, runs_script=False), {"learning_rate": None}
-    return SimpleNamespace(spec=spec, run=run, directory=Path("somewhere"), home=Path())
+    spec = SPEC.model_copy(update={"recipe": recipe})
+    return replace(unwritten(spec), run={"learning_rate": None})
 
 
 def test_missing_keys_get_their_defaults() -> None:
@@ -138,14 +138,14 @@ def test_cluster_defaults_follow_new_overrides() -> None:
 @pytest.mark.parametrize("damage", [{"train": 3}, {"cluster": []}, {"model": {"layers": []}}])
 def test_corrupt_recipe_gives_a_one_line_error(damage: dict[str, Any]) -> None:
     checkpoint = stored()
-    checkpoint.spec.recipe = {**checkpoint.spec.recipe, **damage}
+    checkpoint.spec.recipe.update(damage)
     with pytest.raises(BadCheckpoint, match=r"manifest is corrupt: recipe\.[^\n]*\Z"):
         recipe_of(checkpoint, [], {})
 
 
 def test_checkpoint_of_a_custom_task_is_not_called_corrupt() -> None:
     checkpoint = stored()
-    checkpoint.spec.recipe = {}
+    checkpoint.spec.recipe.clear()
     with pytest.raises(BadCheckpoint, match="has no recipe"):
         recipe_of(checkpoint, [], {})
 
@@ -154,7 +154,7 @@ def test_microbatch_count_is_kept_when_resuming_with_more_workers() -> None:
     layers = [{"units": 8}, {"type": "batch_norm"}, {"units": 10}]
     plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
     before = plan.spec(workers=2, min_workers=2, min_shards=1)
-    checkpoint = SimpleNamespace(spec=before)
+    checkpoint = unwritten(before)
     resume: Any = SimpleNamespace(checkpoint=checkpoint, batch_size=10, overrides=())
     after = replace(plan, resume=resume).spec(workers=6, min_workers=6, min_shards=1)
     assert (after.table.microbatches, after.min_workers) == (2, 6)

@@ -7,6 +7,7 @@ from typing import Any
 from paramserver.cluster.coordination.members import MemberInfo
 from paramserver.cluster.map import ClusterMap, Member
 from paramserver.cluster.messages import GetHealthReply
+from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.status.document import describe_cluster, describe_tables
 from paramserver.monitor.status.text import format_status, format_tables
@@ -27,7 +28,8 @@ def lines_of(*peers: MemberInfo, run: Any = None, tables: Any = None, **changes:
     status: Any = describe_cluster(
         "lab", ClusterMap(), peers or [peer("a")], GetHealthReply([], {}, {})
     )
-    status["runs"], status["map"]["tables"] = [{"state": run}] if run else [], tables or {}
+    status["runs"] = [{"state": run, "reducers": []}] if run else []
+    status["map"]["tables"] = tables or {}
     return format_status(status | changes, "launcher")
 
 
@@ -57,6 +59,21 @@ def test_peers_and_progress_are_formatted() -> None:
         "9,872 examples/s on average, 2 workers",
         "  straggler w: its device hangs",
         "  no checkpoint for 5 s",
+    ]
+
+
+def test_the_reducers_of_a_script_are_named() -> None:
+    driver = Member(name="driver", incarnation=1, address="a:1")
+    shard = driver.model_copy(update={"name": "used"})
+    placed = ClusterMap().with_script_run(ScriptRunSpec(name="r"), driver, [shard])
+    members = [peer("spare", "shard"), peer("used", "shard")]
+    status = describe_cluster(
+        "lab", placed.with_reducers("r", [shard]), members, GetHealthReply([], {}, {})
+    )
+    status["runs"][0]["state"] = state(run="r")
+    assert format_status(status, None)[1:3] == [
+        "  spare  a:1  shard (no slices)           http://a:2/",
+        "  used   a:1  shard (no slices), reducer  http://a:2/",
     ]
 
 
@@ -142,7 +159,7 @@ def test_each_active_and_queued_run_is_shown() -> None:
         {"name": "ended", "state": None},
     ]
     queue = [{"name": "t", "waits_for": "2 workers, has 1"}, {"name": "u", "waits_for": "memory"}]
-    assert lines_of(runs=runs, queue=queue)[2:] == [
+    assert lines_of(runs=[{**run, "reducers": []} for run in runs], queue=queue)[2:] == [
         "run r: initializing the weights",
         "run s: unreachable: b:1 timed out",
         "run t: queued (1 of 2), waiting for 2 workers, has 1",

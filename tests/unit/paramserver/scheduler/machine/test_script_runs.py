@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from paramserver.config.spec.run import ScriptRunSpec
 from paramserver.errors import Rejected
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.script.run import ScriptRun
@@ -28,7 +29,6 @@ from tests.harness.runs import (
     start_run,
     tick,
 )
-from tests.harness.simulation.script_scenario import script_spec
 
 
 def started(**other: Any) -> TableRun:
@@ -75,10 +75,10 @@ def test_metrics_are_divided_by_the_weight() -> None:
 @pytest.mark.parametrize("change", [SetLearningRate("run", 0.5), SetBatchSize("run", 8)])
 def test_operator_cannot_override_the_workers(change: SetLearningRate | SetBatchSize) -> None:
     with pytest.raises(Rejected, match="its script"):
-        apply_event(ScriptRun(script_spec(4), 0.0), change, 0.0)
+        apply_event(ScriptRun(ScriptRunSpec(name="run", microbatches=4), 0.0), change, 0.0)
 
 
 def test_script_without_workers_names_the_command_that_starts_one() -> None:
-    run = ScriptRun(script_spec(4), 0.0)
+    run = ScriptRun(ScriptRunSpec(name="run", microbatches=4), 0.0)
     tick(run, 1000.0)
     assert "`paramserver worker --join ADDRESS script.py`" in str(run.error)
