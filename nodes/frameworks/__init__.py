@@ -15,7 +15,8 @@ protocol for that is in `paramserver.training.replica`.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
 - `settings` has the settings of `paramserver run`, and `command` finds the script's file or module.
-- `messages` has the requests that workers send to the driver.
+- `messages` has the requests that workers send to the driver and to each other.
+- `state_files` reads and writes the copies of a state that they exchange.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""The requests that a script's workers send to their driver, and the replies.
+"""The requests that a script's workers send to their driver and to each other, and the replies.
 
 The requests for the project's files are in `nodes.frameworks.project.messages`.
 """
@@ -11,13 +11,14 @@ from pydantic import Field
 
 from paramserver.rpc import Count, RequestMessage, message
 from paramserver.scheduler.messages import Outcome, Rejection
+from paramserver.training import StateKey
 
 MAX_LINES = 1000
 MAX_LINE_CHARS = 1 << 16
 MAX_TRACEBACK_CHARS = 1 << 15
 MAX_DESCRIPTION_BYTES = 4 << 20
-PIECE_BYTES = 4 << 20
-"""The most bytes of a state file in one message."""
+MAX_HOLDERS = 3
+"""The most workers from which a joiner tries to fetch a state."""
 SETUP = -1
 """The `Line.step` of what a script prints until it has reached the place at which it joins the run."""
 
@@ -139,58 +140,143 @@ class ReportScript(RequestMessage[ScriptDirective]):
     claims_main: bool = False
 
 
-@message(7004)
-class StatePiece:
-    """The reply to each request about a state file. After `FetchState`, the body is the piece.
+class StateInfo(NamedTuple):
+    """Identifies a state file. All copies with this ``name`` have the same bytes.
 
     Attributes:
-        pending: True if the driver is still working on the request, which must be sent again.
-        file: The name of the fetched file in `ScriptSetup.states`; empty if there is no state.
-        size: The size of that file in bytes.
+        name: The name of the original file, which is never used again.
+        size: Its size in bytes.
         step: The number of steps after which it was saved.
-        checksum: The XXH3 hash of the body.
     """
 
-    pending: bool = False
-    file: Name = ""
-    size: Count = 0
-    step: Count = 0
-    checksum: int = 0
+    name: Token
+    size: Count
+    step: Count
 
 
-@message(7005)
-class PutState(RequestMessage[StatePiece]):
-    """Write the body, whose XXH3 hash is ``checksum``, at byte ``offset`` of the driver's ``file``."""
+class Holder(NamedTuple):
+    """A worker that has a state or is fetching it, and the ``host:port`` at which it listens."""
 
-    file: Token
-    offset: Count
+    name: Name
+    address: Name
+
+    @property
+    def host(self) -> str:
+        """The host in the address."""
+        return self.address.rpartition(":")[0]
+
+
+@message(7100)
+class StateStatus:
+    """The driver's reply to the requests of a state's source.
+
+    Attributes:
+        is_wanted: True if the source must upload the state with `WriteState`.
+        is_pending: True if the driver is still working on the request, which must be sent again.
+    """
+
+    is_wanted: bool = False
+    is_pending: bool = False
+
+
+@message(7101)
+class RegisterState(RequestMessage[StateStatus]):
+    """Tell the driver that ``source`` has saved a state, and begin the lease of that state.
+
+    Other workers find the state by its ``key``, which is None for a checkpoint.
+    """
+
+    attempt: Count
+    state: StateInfo
+    key: StateKey | None
+    source: Holder
+
+
+@message(7102)
+class RenewState(RequestMessage[StateStatus]):
+    """Renew the lease of a state. This long poll returns early when the state becomes wanted.
+
+    Attributes:
+        name: The state's name.
+        is_wanted: True if the source does not need to be told that the state is wanted.
+        progress: A count that grows while its upload makes progress.
+    """
+
+    name: Token
+    is_wanted: bool = False
+    progress: int = 0
+
+
+@message(7103)
+class ReleaseState(RequestMessage[StateStatus]):
+    """End the lease of a state, so that the driver deletes its copy."""
+
+    name: Token
+
+
+@message(7104)
+class WriteState(RequestMessage[StateStatus]):
+    """Upload range ``index`` of a registered state. ``checksum`` is the XXH3 hash of the body."""
+
+    name: Token
+    index: Count
     checksum: int
 
 
-@message(7006)
-class PublishState(RequestMessage[StatePiece]):
-    """Tell the driver that the state ``file`` is completely written, and has ``size`` bytes.
-
-    The other fields are those of `SavedState`.
-    """
+@message(7105)
+class CommitState(RequestMessage[StateStatus]):
+    """Ask the driver to commit a state that it has as a checkpoint; see `SavedState.outcome`."""
 
     attempt: Count
-    file: Token
-    size: Count
-    step: Count
-    generation: Count | None
-    checkpoint: bool
+    name: Token
     outcome: Outcome | None
 
 
-@message(7007)
-class FetchState(RequestMessage[StatePiece]):
-    """Ask the driver for ``count`` bytes of a state file, starting at ``offset``.
+@message(7106)
+class StateLocation:
+    """Reply to `FindState`.
 
-    `StateStore.fetch` describes ``generation``, which selects the file.
+    Attributes:
+        state: The state, or None if the attempt starts at the script's top.
+        holders: The workers to read it from, the best one first. The driver is the last resort.
+        is_pending: True if the driver is still loading the state, so the request must be sent again.
+    """
+
+    state: StateInfo | None = None
+    holders: Annotated[list[Holder], Field(max_length=MAX_HOLDERS)] = []  # noqa: RUF012
+    is_pending: bool = False
+
+
+@message(7107)
+class FindState(RequestMessage[StateLocation]):
+    """Ask the driver where a state is, which ``joiner`` will also serve to those that ask later.
+
+    `StateStore.fetch` describes ``key``.
     """
 
     attempt: Count
-    generation: Count | None
-    offset: Count = 0
-    count: Annotated[int, Field(ge=0, le=PIECE_BYTES)] = 0
+    key: StateKey | None
+    joiner: Holder
+
+
+@message(7108)
+class StateRange:
+    """Reply to `ReadState`. The body is the range.
+
+    Attributes:
+        checksum: The XXH3 hash of the body.
+        is_pending: True if the range has not arrived at this peer yet. There is no body then.
+        progress: A count that changes while it is on its way.
+    """
+
+    checksum: int = 0
+    is_pending: bool = False
+    progress: int = 0
+
+
+@message(7109)
+class ReadState(RequestMessage[StateRange]):
+    """Read range ``index`` of a state from a worker, or from the driver, which then relays it."""
+
+    name: Token
+    index: Count

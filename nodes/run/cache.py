@@ -82,7 +82,7 @@ class EntryLock:
         self.path = path
         deadline = time.monotonic() + LOCK_TIMEOUT
         while True:
-            path.mkdir(parents=True, exist_ok=True)
+            path.mkdir(mode=0o700, parents=True, exist_ok=True)  # the cache may be in /tmp
             with contextlib.suppress(FileNotFoundError):
                 if (descriptor := _lock(path, fcntl.LOCK_SH)) is not None:
                     break

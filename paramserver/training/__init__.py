@@ -11,6 +11,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `replica` is the worker of a script, which has its own weights and only adds gradients.
 - `blobs` delivers the training data from the driver to the workers.
 - `detached` keeps a run going after the process that submitted it has exited.
+- `transfer` moves files in ranges, for blobs, detached runs and a script's state.
 - `context` lists the parts of a peer that a driver or a worker may use.
 - `events` and `result` describe a run's progress and its outcome.
 """
@@ -66,7 +67,13 @@ if TYPE_CHECKING:
     )
     from paramserver.training.feed import Feed, FollowCompute, NewFile
     from paramserver.training.replica.collective import Collective
-    from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
+    from paramserver.training.replica.interface import (
+        SavedState,
+        StateKey,
+        StateStore,
+        StepSummary,
+        Total,
+    )
     from paramserver.training.replica.replica import ScriptReplica
     from paramserver.training.replica.role import ScriptRole
     from paramserver.training.result import RESULT_FILE, Result
@@ -88,6 +95,7 @@ if TYPE_CHECKING:
         Task,
         Transfers,
     )
+    from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
     from paramserver.training.worker.diloco import CALL_SECONDS
     from paramserver.training.worker.role import WorkerRole
 else:

@@ -1,32 +1,87 @@
-"""The driver's end of a script's `StateStore`: it receives state files, and serves them to workers.
+"""The driver's end of a script's `StateStore`: it tracks the states, and commits the checkpoints.
 
-All files are in one folder of the run's directory. A worker that sees this folder writes its state
-there, and hard-links the states that it needs. Any other worker transfers them in pieces. The driver
-keeps the state for the newest joiners, the state of the newest checkpoint, and the checkpoint from
-which the attempt has started. Files are never modified once they are published, so links are safe.
+The source registers each state that it has saved. For a state that joiners need, the driver normally
+only tells them which workers have it. It asks the source for a copy if the state is a checkpoint, or if
+a joiner can connect to none of those workers. A registration is a lease: if the source stops renewing
+it, the driver deletes its copy, whether or not that is complete.
+
+All files are in one private folder of the run's directory. A worker that sees this folder writes its
+states there, and hard-links those that it needs, so nothing is transferred.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
-from xxhash import xxh3_64_intdigest
-
-from nodes.frameworks.messages import PIECE_BYTES, FetchState, PublishState, PutState, StatePiece
-from paramserver.base import LONG_POLL_FRACTION, cancel_and_wait
-from paramserver.checkpoint import STATE_FILE
-from paramserver.errors import BadMessage, Rejected, StorageFailed
+from nodes.frameworks.messages import (
+    MAX_HOLDERS,
+    CommitState,
+    FindState,
+    Holder,
+    ReadState,
+    RegisterState,
+    ReleaseState,
+    RenewState,
+    StateInfo,
+    StateLocation,
+    StateStatus,
+    WriteState,
+)
+from nodes.frameworks.state_files import StateFile, storing_state
+from paramserver.base import LONG_POLL_FRACTION, POLL_INTERVAL, Notifier, cancel_and_wait
+from paramserver.checkpoint import STATE_FILE, Checkpoint
+from paramserver.errors import BadMessage, BlobUnavailable, StorageFailed, WrongAttempt
 from paramserver.rpc import Request, Response, handles
-from paramserver.training import ScriptDriver, link
+from paramserver.training import ScriptDriver, StateKey
 
 PREFIX = ".states-"
+
+
+def choose_holders(earlier: Sequence[Holder], joiner: Holder) -> list[Holder]:
+    """Return the workers from which a joiner should fetch a state, the best one first.
+
+    The joiners form a chain, in which each passes the ranges on as they arrive. Every host then sends
+    the state once, so that any number of joiners take about as long as one. With the source A and the
+    joiners B, C and D, the state flows A → B → C → D. If C fails, D continues with B, and then with A.
+    A joiner depends only on workers that have asked before it, so the chain has no cycle.
+
+    Args:
+        earlier: The source, followed by the joiners that have asked before this one.
+        joiner: The joiner.
+    """
+    first_on_host: dict[str, Holder] = {}
+    for holder in earlier:
+        first_on_host.setdefault(holder.host, holder)
+    neighbors = [holder for holder in earlier if holder.host == joiner.host]
+    nearest = [*reversed(neighbors), *reversed(first_on_host.values())]
+    return [*dict.fromkeys([*nearest[: MAX_HOLDERS - 1], earlier[0]])]
+
+
+@dataclass(slots=True)
+class _State:
+    """A state that the driver knows.
+
+    Attributes:
+        info: What identifies it.
+        file: The driver's copy, which stays empty unless it is wanted.
+        key: The key by which workers find it, or None for a checkpoint.
+        holders: Its source, followed by the joiners that have asked for it.
+        is_wanted: True if the source must upload it.
+        idle: The seconds since its source has renewed the lease.
+    """
+
+    info: StateInfo
+    file: StateFile
+    key: StateKey | None = None
+    holders: list[Holder] = field(default_factory=list)
+    is_wanted: bool = False
+    idle: float = 0.0
 
 
 class StateService:
@@ -42,20 +97,20 @@ class StateService:
     def __init__(self, directory: Path) -> None:
         self.folder = directory.absolute() / f"{PREFIX}{secrets.token_hex(8)}"
         self._driver: ScriptDriver | None = None
-        self._publishing: dict[str, asyncio.Task[None]] = {}
-        self._loading: asyncio.Task[None] | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._generation: PublishState | None = None  # the state for the newest joiners
+        self._states: dict[str, _State] = {}
+        self._commits: dict[str, asyncio.Task[None]] = {}
+        self._loading: asyncio.Task[StateInfo] | None = None
+        self._tasks: dict[asyncio.Task[Any], None] = {}
         self._checkpoint: Path | None = None  # the folder of the newest checkpoint's state
-        self._writing = asyncio.Lock()
+        self._changes = Notifier()
 
     async def __aenter__(self) -> Self:
-        for stale in self.folder.parent.glob(
-            PREFIX + 16 * "[0-9a-f]"
-        ):  # of a driver that was killed
+        # These are the folders of drivers that were killed.
+        for stale in self.folder.parent.glob(PREFIX + 16 * "[0-9a-f]"):
             shutil.rmtree(stale, ignore_errors=True)
-        with self._storage():
-            self.folder.mkdir()
+        with storing_state(self.folder.parent):
+            self.folder.mkdir(mode=0o700)
+        self._own(asyncio.create_task(self._expire_leases()))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -66,128 +121,189 @@ class StateService:
 
     def begin_attempt(self, driver: ScriptDriver) -> None:
         """Serve the attempt of ``driver``, and refuse the workers of earlier attempts."""
-        self._driver, self._loading = driver, None
-        for file in self.folder.glob("start-*"):
-            file.unlink(missing_ok=True)
-        self._replace_generation(None)
+        self._driver = driver
+        self._loading = None
+        for name in list(self._states):
+            self._drop(name)
 
     def _driver_of(self, attempt: int) -> ScriptDriver:
         if self._driver is None or self._driver.spec.attempt != attempt:
-            raise Rejected(f"attempt {attempt} of the run has ended")
+            raise WrongAttempt(f"attempt {attempt} of the run has ended")
         return self._driver
 
-    def _replace_generation(self, new: PublishState | None) -> None:
-        if self._generation is not None:
-            (self.folder / f"for-{self._generation.file}").unlink(missing_ok=True)
-        self._generation = new
+    @property
+    def _wait(self) -> float:
+        """The seconds for which a request may be held."""
+        assert self._driver is not None
+        return LONG_POLL_FRACTION * self._driver.spec.timeout
 
-    @contextlib.contextmanager
-    def _storage(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            where = self.folder.parent
-            raise StorageFailed(f"cannot keep the script's state in {where}: {error}") from None
+    def _own(self, task: asyncio.Task[Any]) -> None:
+        self._tasks[task] = None
+        task.add_done_callback(self._forget)
 
-    async def _is_pending(self, task: asyncio.Task[None], driver: ScriptDriver) -> bool:
-        """Wait for ``task`` for as long as a request may be held, and raise its error if it has one."""
-        if not task.done():
-            self._tasks.add(task)
-            task.add_done_callback(self._forget)
-            await asyncio.wait({task}, timeout=LONG_POLL_FRACTION * driver.spec.timeout)
-        if task.done():
-            task.result()
-        return not task.done()
-
-    def _forget(self, task: asyncio.Task[None]) -> None:
+    def _forget(self, task: asyncio.Task[Any]) -> None:
         """Drop a finished task, and keep asyncio from printing its error.
 
         The error is for the worker that has asked, which may have died in the meantime.
         """
-        self._tasks.discard(task)
+        del self._tasks[task]
         if not task.cancelled():
             task.exception()
 
-    @handles(PutState)
-    async def _put(self, request: Request[PutState]) -> Response:
-        message, piece = request.message, bytes(request.body or b"")
-        if len(piece) > PIECE_BYTES or xxh3_64_intdigest(piece) != message.checksum:
-            raise BadMessage("a piece of the script's state was damaged on its way to the driver")
+    async def _is_pending(self, task: asyncio.Task[Any]) -> bool:
+        """Wait for ``task`` for as long as a request may be held, and raise its error if it has one."""
+        await asyncio.wait({task}, timeout=self._wait)
+        if task.done():
+            task.result()
+        return not task.done()
 
-        def write() -> None:
-            # Appending only: a late copy of a request can neither change a file nor leave a hole.
-            with self._storage(), (self.folder / message.file).open("ab") as file:
-                if file.tell() == message.offset:
-                    file.write(piece)
+    # Leases
 
-        if message.file not in self._publishing:
-            async with self._writing:
-                await asyncio.to_thread(write)
-        return Response(StatePiece())
+    def _state(self, name: str) -> _State:
+        if name not in self._states:
+            raise BlobUnavailable("the driver no longer has this state of the script")
+        return self._states[name]
 
-    @handles(PublishState)
-    async def _publish(self, request: Request[PublishState]) -> Response:
+    def _drop(self, name: str) -> None:
+        if name in self._states:
+            self._states.pop(name).file.delete()
+
+    async def _expire_leases(self) -> None:
+        """Delete the states whose source has been silent for longer than it would wait itself."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL)
+            for name, state in list(self._states.items()):
+                assert self._driver is not None
+                spec = self._driver.spec
+                state.idle += POLL_INTERVAL  # unlike a clock, this omits the pauses of the driver
+                if state.holders and state.idle > spec.recovery_timeout + spec.timeout:
+                    self._drop(name)
+
+    @handles(RegisterState)
+    def _register(self, request: Request[RegisterState]) -> Response:
+        message = request.message
+        info = message.state
+        self._driver_of(message.attempt)
+        if info.name not in self._states:
+            state = _State(info, self._open(info), message.key, [message.source])
+            if message.key is None:
+                state.is_wanted = not state.file.is_complete
+                self._drop_uploads_before(info.step)
+            self._states[info.name] = state
+        return Response(StateStatus(is_wanted=self._states[info.name].is_wanted))
+
+    def _open(self, info: StateInfo) -> StateFile:
+        """Return the source's own file if that is in this folder, or else an empty copy."""
+        path = self.folder / info.name
+        with storing_state(self.folder.parent):
+            if path.exists() and path.stat().st_size == info.size:
+                return StateFile(path, info.size, is_complete=True)
+            return StateFile(self.folder / f"copy-{info.name}", info.size, is_complete=False)
+
+    def _drop_uploads_before(self, step: int) -> None:
+        """Delete the uploads of older checkpoints, which a source finishes unless it is lost."""
+        for name, state in list(self._states.items()):
+            if state.holders and state.key is None and state.info.step < step:
+                self._drop(name)
+
+    @handles(RenewState)
+    async def _renew(self, request: Request[RenewState]) -> Response:
+        message = request.message
+        state = self._state(message.name)
+        state.idle = 0.0
+        state.file.progress = message.progress
+        await self._changes.until(lambda: state.is_wanted and not message.is_wanted, self._wait)
+        return Response(StateStatus(is_wanted=state.is_wanted))
+
+    @handles(ReleaseState)
+    def _release(self, request: Request[ReleaseState]) -> Response:
+        self._drop(request.message.name)
+        return Response(StateStatus())
+
+    # Uploads and checkpoints
+
+    @handles(WriteState)
+    async def _write(self, request: Request[WriteState]) -> Response:
+        message = request.message
+        file = self._state(message.name).file
+        with storing_state(self.folder.parent):
+            await file.write(message.index, bytes(request.body), message.checksum)
+        return Response(StateStatus())
+
+    @handles(CommitState)
+    async def _commit(self, request: Request[CommitState]) -> Response:
         message = request.message
         driver = self._driver_of(message.attempt)
-        if (task := self._publishing.get(message.file)) is None:
-            self._publishing = {k: v for k, v in self._publishing.items() if not v.done()}
-            task = self._publishing[message.file] = asyncio.create_task(self._keep(message, driver))
-        return Response(StatePiece(pending=await self._is_pending(task, driver)))
+        if message.name not in self._commits:
+            self._commits = {name: task for name, task in self._commits.items() if not task.done()}
+            self._commits[message.name] = asyncio.create_task(self._keep(message, driver))
+            self._own(self._commits[message.name])
+        return Response(StateStatus(is_pending=await self._is_pending(self._commits[message.name])))
 
-    async def _keep(self, message: PublishState, driver: ScriptDriver) -> None:
-        """Move a worker's file to the places of its purposes, and commit it if it is a checkpoint."""
-        file, state = self.folder / message.file, self.folder / f"at-{message.file}" / STATE_FILE
-        with self._storage():
-            try:
-                if file.stat().st_size != message.size:
-                    raise BadMessage("the driver has received only a part of the script's state")
-                if message.generation is not None:
-                    await asyncio.to_thread(link, file, self.folder / f"for-{message.file}")
-                    newest = self._generation.generation if self._generation is not None else 0
-                    if driver is self._driver and message.generation >= (newest or 0):
-                        self._replace_generation(message)
-                if message.checkpoint:
-                    state.parent.mkdir()
-                    file.rename(state)
-            finally:
-                file.unlink(missing_ok=True)
-        if message.checkpoint:
-            garbage: Path | None = state.parent
-            try:
-                await driver.commit_state(state, message.step, message.outcome)
-                garbage, self._checkpoint = self._checkpoint, garbage
-            finally:
-                if garbage is not None:
-                    await asyncio.to_thread(shutil.rmtree, garbage, ignore_errors=True)
+    async def _keep(self, message: CommitState, driver: ScriptDriver) -> None:
+        """Commit a state as a checkpoint, and keep its file until the next one is committed."""
+        state = self._state(message.name)
+        if not state.file.is_complete:
+            raise BadMessage("the driver has received only a part of the script's state")
+        folder = self.folder / f"at-{message.name}"
+        garbage: Path | None = folder
+        try:
+            with storing_state(self.folder.parent):
+                folder.mkdir()
+                state.file.path.rename(folder / STATE_FILE)
+            self._drop(message.name)
+            await driver.commit_state(folder / STATE_FILE, state.info.step, message.outcome)
+            garbage = self._checkpoint
+            self._checkpoint = folder
+        finally:
+            if garbage is not None:
+                await asyncio.to_thread(shutil.rmtree, garbage, ignore_errors=True)
 
-    @handles(FetchState)
-    async def _fetch(self, request: Request[FetchState]) -> Response:
+    # Downloads
+
+    @handles(FindState)
+    async def _find(self, request: Request[FindState]) -> Response:
         message = request.message
         driver = self._driver_of(message.attempt)
-        if message.generation is not None:
-            if self._generation is None or self._generation.generation != message.generation:
-                raise Rejected(f"the driver has no state for generation {message.generation}")
-            name, step = f"for-{self._generation.file}", self._generation.step
-        elif (resume := driver.plan.resume) is None:
-            return Response(StatePiece())
-        else:
-            name, load = f"start-{message.attempt}", resume.checkpoint.fetch
-            step = resume.checkpoint.step
-            loading = self._loading = self._loading or asyncio.create_task(
-                asyncio.to_thread(load, STATE_FILE, self.folder / name)
-            )
-            try:
-                if await self._is_pending(loading, driver):
-                    return Response(StatePiece(pending=True))
-            except StorageFailed:
-                self._loading = None  # the next request tries again
-                raise
+        if message.key is None:
+            return Response(await self._find_checkpoint(driver))
+        for state in reversed(self._states.values()):
+            if state.key == message.key:
+                if message.joiner not in state.holders[1:]:
+                    state.holders.append(message.joiner)
+                earlier = state.holders[: state.holders.index(message.joiner, 1)]
+                return Response(StateLocation(state.info, choose_holders(earlier, message.joiner)))
+        raise BlobUnavailable(f"no worker offers the state for {message.key}")
 
-        def read() -> tuple[int, bytes]:
-            with self._storage(), (self.folder / name).open("rb") as file:
-                size = os.fstat(file.fileno()).st_size
-                return size, os.pread(file.fileno(), message.count, min(message.offset, size))
+    async def _find_checkpoint(self, driver: ScriptDriver) -> StateLocation:
+        """Locate the state from which an attempt starts."""
+        if driver.plan.resume is None:
+            return StateLocation()
+        if self._loading is None:
+            self._loading = asyncio.create_task(self._load(driver.plan.resume.checkpoint))
+            self._own(self._loading)
+        loading = self._loading
+        try:
+            if await self._is_pending(loading):
+                return StateLocation(is_pending=True)
+        except StorageFailed:
+            self._loading = None  # the next request tries again
+            raise
+        return StateLocation(loading.result())
 
-        size, piece = await asyncio.to_thread(read)
-        reply = StatePiece(file=name, size=size, step=step, checksum=xxh3_64_intdigest(piece))
-        return Response(reply, [memoryview(piece)] if piece else ())
+    async def _load(self, checkpoint: Checkpoint) -> StateInfo:
+        """Copy a checkpoint's state into the folder. It has no lease, and ends with the attempt."""
+        path = self.folder / f"{secrets.token_hex(8)}-{secrets.token_hex(8)}"
+        await asyncio.to_thread(checkpoint.fetch, STATE_FILE, path)
+        with storing_state(self.folder.parent):
+            info = StateInfo(path.name, path.stat().st_size, checkpoint.step)
+        self._states[info.name] = _State(info, self._open(info))
+        return info
+
+    @handles(ReadState)
+    async def _read(self, request: Request[ReadState]) -> Response:
+        state = self._state(request.message.name)
+        if not (state.is_wanted or state.file.is_complete):
+            state.is_wanted = True
+            self._changes.notify()
+        return await state.file.respond(request.message.index, self._wait)

@@ -5,7 +5,8 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 
 - `process` executes the script, and handles signals, forks and the exit. Start reading there.
 - `cluster_group` passes the script's calls to the replica on the peer's thread.
-- `peer` runs the peer, and reports to the driver through `link`, which also carries state files.
+- `peer` runs the peer, and reports to the driver through `link`.
+- `states` serves, fetches and uploads state files, and `routes` chooses the peer to fetch from.
 - `membership` finds the cluster, and `restart` executes the process again.
 - `project` gives the script the project's snapshot, and `parent` returns its files after its exit.
 - `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a

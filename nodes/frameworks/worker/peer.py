@@ -20,11 +20,12 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDirective, ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.settings import ScriptConfig
-from nodes.frameworks.worker.link import DriverLink, DriverStore, WorkerFiles
+from nodes.frameworks.worker.link import DriverLink
 from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.output import Output
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
+from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
@@ -187,7 +188,7 @@ class WorkerPeer:
         self._wake.set()
         await self._accepted.wait()
         replica = self._replica = await self._role.join(
-            partial(DriverStore, self._link, self.files, self.project.upload)
+            partial(WorkerStore, self._link, self.files, self.project.upload)
         )
         self._wake.set()
         return replica

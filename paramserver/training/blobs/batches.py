@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from paramserver.base import content_hash, gather_or_cancel
 from paramserver.errors import BadMessage, BlobUnavailable
 from paramserver.rpc import Request, Response, handles
-from paramserver.training.blobs.client import MAX_REQUESTS
 from paramserver.training.blobs.messages import (
     MAX_BATCH_BLOBS,
     MAX_BATCH_SIZE,
@@ -20,6 +19,7 @@ from paramserver.training.blobs.messages import (
     FetchBatch,
 )
 from paramserver.training.blobs.server import MAX_READS
+from paramserver.training.transfer import MAX_REQUESTS
 
 
 def _batches(sizes: Mapping[str, int]) -> Iterator[list[Blob]]:

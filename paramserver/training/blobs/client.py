@@ -7,15 +7,12 @@ import concurrent.futures
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from paramserver.base import (
-    MAX_FAILED_TRANSFERS,
     POLL_INTERVAL,
     PROBE_TIMEOUT,
-    Backoff,
-    PauseAwareClock,
     content_hash,
-    gather_or_cancel,
 )
 from paramserver.config import TableRunSpec
 from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsupported
@@ -24,16 +21,14 @@ from paramserver.training.blobs.messages import (
     CHUNK_SIZE,
     Chunk,
     ChunkPending,
-    ChunkReply,
     FetchChunk,
 )
+from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
 
 log = logging.getLogger(__name__)
 
 MAX_DOWNLOADS = 2
 """The most blobs that are downloaded, and so held in memory, at the same time."""
-MAX_REQUESTS = 4
-"""The most chunks that are in flight, which is enough to overlap reading, relaying and sending."""
 
 
 @dataclass(eq=False, repr=False)
@@ -47,9 +42,6 @@ class BlobClient:
         pool: Connections reserved for blobs, so that no heartbeat or push queues behind a chunk.
         driver: Returns the address of the run's driver, or None if it is not a member.
         relay: Returns the address of the run's scheduler.
-
-    Attributes:
-        transferred: A byte count that grows while downloads make progress.
     """
 
     spec: TableRunSpec
@@ -59,14 +51,21 @@ class BlobClient:
 
     def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._clock = PauseAwareClock(self._loop.time(), 2 * self.spec.timeout)
         self._downloads = asyncio.Semaphore(MAX_DOWNLOADS)
-        self._requests = asyncio.Semaphore(MAX_REQUESTS)
+        self._transfer = RangedTransfer(
+            timeout=self.spec.timeout,
+            patience=self.spec.recovery_timeout,
+            is_transient=lambda error: not isinstance(error, BlobUnavailable),
+            stalled=partial(_stalled, self.spec),
+        )
         self._tasks: dict[asyncio.Task[bytearray], None] = {}
         self._direct = True
-        self._driver_progress = 0
         self._closed = False
-        self.transferred = 0
+
+    @property
+    def transferred(self) -> int:
+        """A count that grows while downloads make progress."""
+        return self._transfer.progress
 
     def fetch(self, digest: str) -> bytearray:
         """Download the data file whose content hash is ``digest``, blocking until it has arrived.
@@ -92,7 +91,7 @@ class BlobClient:
 
     def record_progress(self, size: int) -> None:
         """Count bytes as progress; may be called from any thread."""
-        self.transferred += size
+        self._transfer.record_progress(size)
 
     def start(self, digest: str) -> asyncio.Task[bytearray]:
         """Start downloading the data file with the hash ``digest``, in a task that `close` cancels."""
@@ -115,14 +114,12 @@ class BlobClient:
 
     async def _download(self, digest: str) -> bytearray:
         async with self._downloads:
-            # The message's schema has checked the size.
-            blob = bytearray(await self._fetch_chunk(digest, 0, memoryview(bytearray())))
-            view = memoryview(blob)
-            if blob:
-                await gather_or_cancel(
-                    self._fetch_chunk(digest, start, view[start : start + CHUNK_SIZE])
-                    for start in range(0, len(blob), CHUNK_SIZE)
-                )
+            # An empty chunk asks for the size, which the message's schema checks.
+            ask_size = partial(self._request, digest, memoryview(bytearray()), 0)
+            size: int = await self._transfer.request(ask_size)
+            blob = bytearray(size)
+            fetch_chunk = partial(self._request, digest, memoryview(blob))
+            await self._transfer.move(range(0, size, CHUNK_SIZE), fetch_chunk)
             actual = await self._loop.run_in_executor(None, content_hash, blob)
         if actual != digest:
             raise BlobUnavailable(
@@ -131,49 +128,15 @@ class BlobClient:
         log.debug("fetched blob %.12s (%d bytes) from the driver", digest, len(blob))
         return blob
 
-    async def _fetch_chunk(self, digest: str, offset: int, into: memoryview) -> int:
-        """Fill ``into``, retrying while there is progress; return the size of the whole blob."""
-        spec, chunk = self.spec, Chunk(digest, offset, len(into))
-        failures, backoff = 0, Backoff()
-
-        def on_progress(size: int) -> None:
-            if failures < MAX_FAILED_TRANSFERS:
-                self.record_progress(size)
-
-        async with self._requests:
-            seen, since = self.transferred, self._now()
-            while True:
-                try:
-                    reply = await self._request(chunk, into, on_progress)
-                except BlobUnavailable:
-                    raise
-                except ParamserverError as error:
-                    reason, failures = str(error), failures + 1
-                    await backoff.sleep()
-                else:
-                    if isinstance(reply, ChunkReply):
-                        self.record_progress(len(into) or 1)
-                        return reply.size
-                    reason = "it does not respond"
-                    self.record_progress(abs(reply.progress - self._driver_progress))
-                    self._driver_progress = reply.progress
-                now = self._now()
-                if self.transferred != seen:
-                    seen, since = self.transferred, now
-                if now - since > spec.recovery_timeout:
-                    raise TryAgain(
-                        f"no data from the driver of run {spec.name} for "
-                        f"{spec.recovery_timeout:g} s (cluster.recovery_timeout): {reason}"
-                    )
-
     async def _request(
-        self, chunk: Chunk, into: memoryview, on_progress: Callable[[int], None]
-    ) -> ChunkReply | ChunkPending:
-        """Request one chunk of a data file from the driver.
+        self, digest: str, blob: memoryview, offset: int, on_progress: OnProgress
+    ) -> int | Pending:
+        """Ask the driver for the chunk of ``blob`` at ``offset``, and return the whole blob's size.
 
         If the driver has proved unreachable, the request goes to the scheduler's peer, which relays it.
         """
         spec = self.spec
+        into = blob[offset : offset + CHUNK_SIZE]
         address = self.driver() if self._direct else None
         if address is not None:
             try:
@@ -187,9 +150,9 @@ class BlobClient:
                     log.info("fetching data through the scheduler's peer: %s", why)
                 self._direct, address = False, None
         try:
-            return await self.pool.request(
+            reply = await self.pool.request(
                 address or self.relay(),
-                FetchChunk(spec.name, chunk),
+                FetchChunk(spec.name, Chunk(digest, offset, len(into))),
                 timeout=spec.timeout,
                 into=[into] if into else None,
                 attempt=spec.attempt,
@@ -198,6 +161,13 @@ class BlobClient:
         except Unsupported:  # a loopback address may belong to another peer on this machine
             self._direct = False
             raise
+        if isinstance(reply, ChunkPending):
+            return Pending(reply.progress)
+        return reply.size
 
-    def _now(self) -> float:
-        return self._clock.read(self._loop.time())
+
+def _stalled(spec: TableRunSpec, reason: str) -> TryAgain:
+    return TryAgain(
+        f"no data from the driver of run {spec.name} for {spec.recovery_timeout:g} s "
+        f"(cluster.recovery_timeout): {reason}"
+    )

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
-import math
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
-from paramserver.base import Backoff, echo, gather_or_cancel, new_identity, open_atomic
+from paramserver.base import echo, gather_or_cancel, new_identity, open_atomic
 from paramserver.checkpoint import decode_manifest
 from paramserver.cluster import Coordinator, MemberInfo, connect_observer
 from paramserver.config import ClusterConfig, ClusterSecret
@@ -20,6 +20,7 @@ from paramserver.errors import (
     AuthenticationFailed,
     BlobUnavailable,
     NotReady,
+    ParamserverError,
     RequestFailed,
     Unavailable,
     Unsupported,
@@ -51,10 +52,10 @@ from paramserver.training.detached.stored import (
     part_of,
     verify,
 )
+from paramserver.training.transfer import MAX_REQUESTS, OnProgress, RangedTransfer
 
 NOTICE_AFTER = 3.0
 """Seconds after which the user is told about a failing request. A switch of shards takes less."""
-MAX_TRANSFERS = 4
 MAX_STALE_READS = 10
 """How often a client tries to read a run whose driver keeps replacing its files."""
 
@@ -94,6 +95,8 @@ class StoredRuns:
         self.coordinator, self._pool, self._cluster = coordinator, pool, cluster
         self._address: str | None = None
         self._failed: set[str] = set()
+        self._failing_since: float | None = None
+        self._has_told_user = False
 
     async def hosts(self) -> list[str]:
         """Return the addresses of the shards with storage; empty if the cluster has none."""
@@ -140,7 +143,7 @@ class StoredRuns:
                         uploaded[name] += (await self._put(run, content),)
                 on_file()
 
-        await gather_or_cancel(upload() for _ in range(MAX_TRANSFERS))
+        await gather_or_cancel(upload() for _ in range(MAX_REQUESTS))
         document = Submission(recipe=recipe, files=uploaded).model_dump_json().encode()
         if len(document) > MAX_PART_BYTES:
             raise UserError(f"run {run} has too much data to hand to the cluster")
@@ -221,9 +224,9 @@ class StoredRuns:
             for name, parts in sorted(files.items()):
                 if done.get(name) != parts:
                     (directory / name).parent.mkdir(parents=True, exist_ok=True)
-                    with open_atomic(directory / name) as file:
-                        for part in parts:
-                            file.write(await self.read_part(run, part))
+                    await self._download_file(
+                        directory / name, [ReadPart(run, one) for one in parts]
+                    )
                     done[name] = parts
             if MANIFEST_FILE in files:
                 await self._download_checkpoint(run, directory)
@@ -234,12 +237,42 @@ class StoredRuns:
         manifest = decode_manifest((directory / MANIFEST_FILE).read_bytes())
         folders = manifest.folders
         for name, (size, _) in manifest.files.items():
-            with open_atomic(directory / f"{CHECKPOINT_PREFIX}{name}") as file:
-                for offset in range(0, size, PART_BYTES):
-                    piece = memoryview(bytearray(min(PART_BYTES, size - offset)))
-                    message = ReadCheckpointFile(run, folders[name], name, offset, len(piece))
-                    await self._request(message, into=[piece])
-                    file.write(piece)
+            requests = [
+                ReadCheckpointFile(run, folders[name], name, offset, min(PART_BYTES, size - offset))
+                for offset in range(0, size, PART_BYTES)
+            ]
+            await self._download_file(directory / f"{CHECKPOINT_PREFIX}{name}", requests)
+
+    async def _download_file(
+        self, path: Path, requests: Sequence[ReadPart | ReadCheckpointFile]
+    ) -> None:
+        """Write a file whose content is the replies to ``requests``, in their order."""
+        sizes = [one.part.size if isinstance(one, ReadPart) else one.size for one in requests]
+        offsets = [0, *accumulate(sizes)]
+        with open_atomic(path) as file:
+
+            async def fetch(index: int, on_progress: OnProgress) -> None:
+                request = requests[index]
+                content = bytearray(sizes[index])
+                await self._send(request, (), [memoryview(content)], on_progress)
+                if isinstance(request, ReadPart):
+                    verify(request.part, content, request.run)
+                file.seek(offsets[index])
+                file.write(content)
+
+            await self._transfer().move(range(len(requests)), fetch)
+
+    def _transfer(self) -> RangedTransfer:
+        return RangedTransfer(
+            timeout=self._cluster.timeout,
+            patience=self._cluster.recovery_timeout,
+            is_transient=_is_transient,
+            stalled=self._give_up,
+        )
+
+    def _give_up(self, reason: str) -> NotReady:
+        self._failing_since = None
+        return NotReady(f"cannot reach the cluster's storage: {reason}")
 
     async def _request(
         self,
@@ -247,29 +280,54 @@ class StoredRuns:
         body: Sequence[bytes] = (),
         into: Sequence[memoryview] | None = None,
     ) -> list[RunState]:
-        """Send a request to the shard that replied last, and then to the others in turn."""
-        now, cluster = asyncio.get_running_loop().time, self._cluster
-        deadline, backoff = now() + cluster.recovery_timeout, Backoff()
-        notice_at = now() + NOTICE_AFTER
-        while True:
-            try:
-                address = self._address = self._address or await self._next_host()
-                reply = await self._pool.request(
-                    address, message, body, timeout=cluster.timeout, into=into
-                )
-            except (RequestFailed, NotReady, Unsupported, Unavailable) as error:
-                if now() > deadline or isinstance(error, AuthenticationFailed | VersionMismatch):
-                    raise NotReady(f"cannot reach the cluster's storage: {error}") from error
-                if now() > notice_at:
-                    notice_at = math.inf
-                    echo(
-                        f"waiting up to {deadline - now():.0f} s for the cluster's storage: {error}"
-                    )
-                self._failed.update(filter(None, [self._address]))
-                self._address = None
-                await backoff.sleep()
-            else:
-                return [parse(RunState, text, "a run's state") for text in reply.states]
+        """Send a request until a shard replies, and return the states in its reply."""
+        send = partial(self._send, message, body, into)
+        reply: StoredStates = await self._transfer().request(send)
+        return [parse(RunState, text, "a run's state") for text in reply.states]
+
+    async def _send(
+        self,
+        message: RequestMessage[StoredStates],
+        body: Sequence[bytes],
+        into: Sequence[memoryview] | None,
+        on_progress: OnProgress,
+    ) -> StoredStates:
+        """Send a request once: to the shard that replied last or, after a failure, to the next one."""
+        started = asyncio.get_running_loop().time()
+        address = self._address
+        try:
+            if address is None:
+                address = await self._next_host()
+                self._address = address
+            reply = await self._pool.request(
+                address,
+                message,
+                body,
+                timeout=self._cluster.timeout,
+                into=into,
+                on_progress=on_progress,
+            )
+        except ParamserverError as error:
+            if _is_transient(error):
+                self._record_failure(address, started, error)
+            raise
+        self._failing_since = None
+        return reply
+
+    def _record_failure(self, address: str | None, started: float, error: ParamserverError) -> None:
+        """Avoid the shard at ``address``, and tell the user once if the failures last."""
+        if address is not None:
+            self._failed.add(address)
+        if address == self._address:
+            self._address = None
+        if self._failing_since is None:
+            self._failing_since = started
+            self._has_told_user = False
+        waited = asyncio.get_running_loop().time() - self._failing_since
+        remaining = self._cluster.recovery_timeout - waited
+        if waited > NOTICE_AFTER and remaining > 0 and not self._has_told_user:
+            self._has_told_user = True
+            echo(f"waiting up to {remaining:.0f} s for the cluster's storage: {error}")
 
     async def _next_host(self) -> str:
         shards = await self._shards()
@@ -282,3 +340,10 @@ class StoredRuns:
             self._failed.clear()
         # At random, because the shard that accepts a run is likely to drive it.
         return random.choice([address for address in hosts if address not in self._failed])
+
+
+def _is_transient(error: ParamserverError) -> bool:
+    """Return True if another shard, or the same one later, may answer a request that has failed."""
+    if isinstance(error, AuthenticationFailed | VersionMismatch):
+        return False
+    return isinstance(error, RequestFailed | NotReady | Unsupported | Unavailable)

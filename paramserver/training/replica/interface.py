@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from paramserver.base import Floats
 from paramserver.scheduler.messages import Outcome
@@ -53,36 +53,71 @@ class SavedState(NamedTuple):
         file: The file. The store owns it from now on.
         step: The number of steps that the script has taken. The driver gets the scheduler's part of a
             checkpoint with ``TakeSnapshot(run, 0, committed=step)``.
-        generation: If set, the workers that the plan of this generation admits will fetch the state.
         checkpoint: True if the driver must commit the state as the run's next checkpoint.
         outcome: If set, this state is the worker's last, and also a checkpoint.
     """
 
     file: Path
     step: int
-    generation: int | None
     checkpoint: bool
     outcome: Outcome | None = None
+
+
+class StateKey(NamedTuple):
+    """Names a state that one worker offers to others, within an attempt.
+
+    Attributes:
+        purpose: What the others need it for.
+        number: For an admission, the generation of the plan that admits them.
+    """
+
+    purpose: Literal["admission"]
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.purpose} {self.number}"
 
 
 class StateStore(Protocol):
     """Carries a script's state between the workers and the driver of one attempt of a run."""
 
-    async def publish(self, state: SavedState) -> None:
-        """Return once joining workers can fetch ``state`` and, if it is a checkpoint, it is committed.
+    async def serve(self) -> None:
+        """Serve this worker's states to others until cancelled, and then delete them.
 
-        A replica publishes one state at a time, in the background.
+        The other methods may be called only meanwhile.
+        """
+
+    async def offer(self, key: StateKey, state: SavedState) -> None:
+        """Return once other workers can fetch ``state`` by its ``key``, which transfers nothing yet.
+
+        If the state is also a checkpoint, the caller must pass it to `commit` afterward.
+
+        Raises:
+            ParamserverError: The driver is unreachable, or a disk is full.
+        """
+
+    def release(self, key: StateKey) -> None:
+        """Stop serving the state that was offered or fetched with ``key``, if any, and delete it."""
+
+    async def commit(self, state: SavedState) -> None:
+        """Return once the driver has committed ``state`` as a checkpoint.
+
+        A replica commits one state at a time, in the background. The upload gives way to joiners.
 
         Raises:
             ParamserverError: The state could not be delivered. The replica then tries again at a later
                 boundary.
         """
 
-    async def fetch(self, generation: int | None) -> Path | None:
-        """Return a local file with the state that has been published for ``generation``.
+    async def fetch(self, key: StateKey | None, on_progress: Callable[[], None]) -> Path | None:
+        """Return a local file with an offered state, and pass that state on to others until `release`.
 
-        With None, return the checkpoint from which the attempt starts, or None if it starts at the
-        script's top. The other workers wait for this one, so only the newest generation is ever needed.
+        Args:
+            key: The state's key, or None for the checkpoint from which the attempt starts.
+            on_progress: Called whenever the transfer has advanced.
+
+        Returns:
+            The file, which the caller must delete, or None if the attempt starts at the script's top.
 
         Raises:
             ParamserverError: The state is not available. The worker then joins again.

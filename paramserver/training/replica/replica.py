@@ -18,7 +18,13 @@ from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import Outcome, Place, ReplicaPlan, ScriptRecord
 from paramserver.shard.reducer.messages import MAX_PARTS
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
-from paramserver.training.replica.interface import SavedState, StateStore, StepSummary, Total
+from paramserver.training.replica.interface import (
+    SavedState,
+    StateKey,
+    StateStore,
+    StepSummary,
+    Total,
+)
 from paramserver.training.replica.layout import merged_shares, parts_of
 from paramserver.training.replica.rows import ReplicaRows
 from paramserver.training.replica.session import Session, reportable
@@ -295,6 +301,10 @@ class ScriptReplica:
         """Adopt the plan that the workers have agreed on, and return it if it has new members."""
         session, old = self._session, self._plan
         plan = self._agreed_plan()
+        # After a collective, every joiner has its state. Without one, the plan changes only if they
+        # are all gone.
+        if self._count or plan.generation != old.generation:
+            self._store.release(StateKey("admission", old.generation))
         if plan.generation == old.generation:
             return None
         self._plan = self._offered = plan
@@ -305,8 +315,12 @@ class ScriptReplica:
         return plan if joins else None
 
     async def _ask_to_save(self, purpose: _Purpose) -> bool:
-        await self._session.until(lambda: self._publishing is None and not self._is_stopping)
-        self._purpose, self._checkpoint_step = purpose, None
+        if purpose.admitting is None:  # joiners do not wait for the upload of a checkpoint
+            await self._session.until(lambda: self._publishing is None)
+        await self._session.until(lambda: not self._is_stopping)
+        self._purpose = purpose
+        if purpose.checkpoint:
+            self._checkpoint_step = None
         return True
 
     async def _stop_between_boundaries(self) -> None:
@@ -366,40 +380,55 @@ class ScriptReplica:
         raise error
 
     async def saved(self, file: Path) -> None:
-        """Upload the state ``file`` that the caller wrote at the request of `boundary` or `end`.
+        """Hand over the state ``file`` that the caller wrote at the request of `boundary` or `end`.
 
-        The upload normally continues in the background. The call waits for it if the worker is about to
-        end, or if it is a checkpoint of a run with sparse tables. Waiting keeps those tables at the
-        state's step until they are saved too.
+        Joiners fetch the state, and a checkpoint is uploaded, in the background. The call waits for the
+        upload if the worker is about to end, or if the run has sparse tables. Waiting keeps those
+        tables at the state's step until they are saved too.
         """
-        session, purpose = self._session, self._purpose
-        plan, outcome = purpose.admitting, purpose.outcome
-        generation = plan.generation if plan is not None else None
-        state = SavedState(file, session.step, generation, purpose.checkpoint, outcome)
-        self._report_logged()
-        if purpose.checkpoint:
-            self._checkpoint = max(self._checkpoint, session.state.checkpoint)
-            session.add_record(ScriptRecord("saved", session.step))
-        self._publishing = session.spawn(self._publish(state, purpose))
-        if outcome is not None or (purpose.checkpoint and self.spec.table is not None):
-            await session.until(lambda: self._publishing is None)
-        if outcome is not None:
-            await self._say_goodbye(outcome)
-
-    async def _publish(self, state: SavedState, purpose: _Purpose) -> None:
         session = self._session
-        await session.flush()  # the checkpoint and the joiners need the statistics up to this step
+        purpose = self._purpose
+        state = SavedState(file, session.step, purpose.checkpoint, purpose.outcome)
+        self._report_logged()
+        if purpose.admitting is not None:
+            await session.complete(self._offer(state, purpose.admitting, purpose.place))
+        if not purpose.checkpoint:
+            return
+        await session.until(lambda: self._publishing is None and not self._is_stopping)
+        self._checkpoint = max(self._checkpoint, session.state.checkpoint)
+        session.add_record(ScriptRecord("saved", session.step))
+        self._publishing = session.spawn(self._commit(state))
+        if state.outcome is not None or self.spec.table is not None:
+            await session.until(lambda: self._publishing is None)
+        if state.outcome is not None:
+            await self._say_goodbye(state.outcome)
+
+    async def _offer(self, state: SavedState, plan: ReplicaPlan, place: Place) -> None:
+        """Offer a state to the joiners of ``plan``, and have the scheduler admit or evict them."""
+        session = self._session
+        await session.flush()  # the joiners need the statistics up to this step
         try:
-            await self._store.publish(state)
+            await self._store.offer(StateKey("admission", plan.generation), state)
         except ParamserverError as error:
-            if purpose.outcome is not None:
+            log.warning("could not offer the script's state to the joining workers: %s", error)
+            session.report_soon(unpublished=True)
+        else:
+            session.report_soon(published=plan, published_at=place)
+        await session.flush()
+
+    async def _commit(self, state: SavedState) -> None:
+        session = self._session
+        await session.flush()  # the checkpoint needs the statistics up to this step
+        try:
+            await self._store.commit(state)
+        except ParamserverError as error:
+            if state.outcome is not None:
                 raise TryAgain(f"could not save the script's last state: {error}") from error
             log.warning("could not upload the script's state: %s", error)
-            self._checkpoint, self._retry_at = 0, session.clock() + self.spec.timeout
-            session.report_soon(unpublished=purpose.admitting is not None)
+            self._checkpoint = 0
+            self._retry_at = session.clock() + self.spec.timeout
         else:
-            session.report_soon(published=purpose.admitting, published_at=purpose.place)
-            if purpose.checkpoint and purpose.outcome is None:
+            if state.outcome is None:
                 self._checkpoint_step = state.step
         await session.flush()
         self._publishing = None

@@ -14,7 +14,7 @@ from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.training.context import PeerContext, wait_for_primaries
-from paramserver.training.replica.interface import StateStore
+from paramserver.training.replica.interface import StateKey, StateStore
 from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.replica.session import Session
 from paramserver.training.replica.standing import Standing
@@ -144,6 +144,7 @@ class ScriptRole:
 
 async def _start(session: Session, store: StateStore) -> ScriptReplica:
     """Wait until the scheduler lets a worker start, and fetch its state."""
+    session.spawn(store.serve())
     await session.until(lambda: session.state.start)
     plan = session.state.start
     assert plan is not None
@@ -152,8 +153,9 @@ async def _start(session: Session, store: StateStore) -> ScriptReplica:
 
     async def fetch() -> None:
         is_founder = plan.generation == 1
+        key = None if is_founder else StateKey("admission", plan.generation)
         try:
-            start.append(await store.fetch(None if is_founder else plan.generation))
+            start.append(await store.fetch(key, session.record_progress))
         except UserError as error:
             session.fail(error)
         except ParamserverError as error:
@@ -161,7 +163,9 @@ async def _start(session: Session, store: StateStore) -> ScriptReplica:
         session.changes.notify()
 
     session.spawn(fetch())
-    await session.until(lambda: start)
+    await session.until(lambda: start or plan.source not in session.latest.members)
+    if not start:
+        raise TryAgain("the worker from which it was fetching the script's state is gone")
     replica = ScriptReplica(session, store, plan, start[0])
     if replica.start is None and session.spec.table is not None:
         await replica.rows.initialize()

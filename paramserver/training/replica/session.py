@@ -122,6 +122,12 @@ class Session:
             task.cancel()
         return task
 
+    async def complete(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run ``work`` as `spawn` does, and wait for it; raise `error` if the session ends."""
+        await asyncio.wait({self.spawn(work)})
+        if self.error is not None:
+            raise self.error.copy()
+
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
         if task.cancelled() or (error := task.exception()) is None:
@@ -256,6 +262,10 @@ class Session:
                 self.meter.record_transfer(seconds, now)
             network = min(seconds, self.meter.transfer)
             pending.record_time(network=network, waiting=seconds - network)
+
+    def record_progress(self) -> None:
+        """Restart the clock of the current activity, which the scheduler must not take for hung."""
+        self._since = self.clock()
 
     @property
     def seconds_in_script(self) -> float:
