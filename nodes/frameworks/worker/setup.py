@@ -144,6 +144,9 @@ def host_first() -> Iterator[bool]:
         descriptor = os.open(group.lock_file, flags, 0o600)
     except OSError as error:
         raise NotReady(f"cannot create {group.lock_file}: {error.strerror}; set TMPDIR") from None
+    if os.fstat(descriptor).st_uid != os.geteuid():  # its owner could make the workers skip a block
+        os.close(descriptor)
+        raise NotReady(f"{group.lock_file} belongs to another user; set TMPDIR")
 
     def is_done() -> bool:
         return entry in os.pread(descriptor, os.fstat(descriptor).st_size, 0)

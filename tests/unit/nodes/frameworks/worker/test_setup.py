@@ -14,7 +14,7 @@ import pytest
 
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.worker import setup
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, UserError
 
 
 def test_the_block_is_exclusive_until_one_worker_has_completed_it(
@@ -40,6 +40,9 @@ def test_the_block_is_exclusive_until_one_worker_has_completed_it(
     worker(fails=False)
     worker(fails=False)
     assert exclusive == [True, True, False]
+    monkeypatch.setattr("os.geteuid", lambda: group.lock_file.stat().st_uid + 1)
+    with pytest.raises(NotReady, match="belongs to another user"):
+        worker(fails=False)
 
 
 @pytest.fixture
