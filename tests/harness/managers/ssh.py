@@ -10,6 +10,7 @@ import contextlib
 import os
 import shlex
 import shutil
+import signal
 import stat
 import subprocess
 import sys
@@ -23,7 +24,7 @@ import pytest
 
 from tests.harness.machines import add_firewall
 from tests.harness.managers.sandbox import Sandbox, open_sandbox, wait_for
-from tests.harness.process import ROOT
+from tests.harness.process import ROOT, signal_all
 from tests.harness.users import FIRST_UID
 
 TIMEOUT = 60.0
@@ -168,6 +169,21 @@ class SshNetwork:
         (host,) = (host for host in self.hosts if peer in host.processes())
         host.power_off()
         host.power_on()
+
+    def lose(self, hosts: Sequence[Host], *, silently: bool) -> None:
+        """Take hosts away at one instant, and for good.
+
+        Unless they go ``silently``, as in a loss of power, their kernels refuse further connections.
+        """
+        pids = [process.pid for host in hosts for process in host.processes()]
+        signal_all(pids, signal.SIGSTOP)
+        for host in hosts:
+            if silently:
+                host.power_off()
+            else:
+                host.authorized_keys.write_text("")
+        if not silently:
+            signal_all(pids, signal.SIGKILL)
 
     def leftovers(self) -> list[str]:
         """Describe the users' processes on all hosts, and the SSH clients."""
