@@ -116,6 +116,7 @@ class LaunchedPeers:
         )
         self.supervisor.needed = (launch.peers.min_workers, launch.peers.min_shards)
         self._is_remote = bootstrap.remote
+        self._fewest_shards = 1
 
     @contextlib.asynccontextmanager
     async def running(self, result: Result) -> AsyncIterator[None]:
@@ -147,18 +148,22 @@ class LaunchedPeers:
         """
         members, peers = self._peer.coordinator.members.current, self._peers
         gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
+        self._fewest_shards = 0 if driver.spec.table is None else 1
         workers = min(max(len(peers.workers - gone), 1), self._min_workers)
-        shards = min(max(len(peers.shards - gone), 1), self._min_shards)
+        shards = min(max(len(peers.shards - gone), self._fewest_shards), self._min_shards)
         is_restart = self.supervisor.run_started
         if is_restart and self._is_remote:
-            workers = shards = 1
+            workers = 1
+            shards = self._fewest_shards
         awaited = workers if is_restart else max(workers, self._awaited)
         driver.require_peers(workers=awaited, shards=shards)
         self.supervisor.needed = workers, shards
 
     def observe(self, state: RunDocument) -> None:
-        """Tell the supervisor that the run has started, and now needs only one worker and one shard.
+        """Tell the supervisor that the run has started, and now needs only one worker.
 
-        Call this whenever the driver receives the run's status. The content of ``state`` is not used.
+        It also needs one shard if it has a table. Call this whenever the driver receives the run's
+        status. The content of ``state`` is not used.
         """
-        self.supervisor.run_started, self.supervisor.needed = True, (1, 1)
+        self.supervisor.run_started = True
+        self.supervisor.needed = (1, self._fewest_shards)

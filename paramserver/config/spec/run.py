@@ -201,7 +201,7 @@ class RunSpec(FrozenModel):
     workers: Count = 1
     min_workers: Count = 1
     max_workers: Count | None = None
-    min_shards: Count = 1
+    min_shards: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 1
     timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0
     recovery_timeout: Annotated[float, Field(gt=0)] = 60.0
     driver: tuple[str, int] | None = None
@@ -224,6 +224,8 @@ class RunSpec(FrozenModel):
     def _check_workers(self) -> Self:
         if self.max_workers is not None and self.max_workers < self.min_workers:
             raise ValueError(f"max_workers must be at least min_workers ({self.min_workers})")
+        if self.table is not None and not self.min_shards:
+            raise ValueError("min_shards must be at least 1 for a run with a table")
         return self
 
     @property

@@ -62,8 +62,7 @@ def is_fully_replicated(peer: Running) -> bool:
     return bool(tables) and all(one["replicas"] == 2 for one in tables)
 
 
-@pytest.mark.long  # test_train.py and end_to_end/test_resume.py do this without ZooKeeper
-def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
+def test_run_with_lost_slices_restarts_with_the_peers_that_are_left(
     tmp_path: Path, patient_zookeeper: str
 ) -> None:
     address = f"{patient_zookeeper}/{tmp_path.name}"
@@ -76,17 +75,12 @@ def test_run_with_lost_slices_fails_and_resumes_from_its_checkpoint(
         where = ("--output", str(folder), *often)
         with train(address, *length, *where, cwd=tmp_path) as training:
             training.wait_until(lambda: any(folder.glob("checkpoints/log/*.ack")))
-            os.kill(started["shard-2"].process.pid, signal.SIGKILL)
+            for name in ("worker-2", "shard-2"):  # the run has asked for two workers
+                os.kill(started[name].process.pid, signal.SIGKILL)
+            hold.release()
             code, result = training.finish()
-        assert (code, result["status"]) == (75, "failed")
-        assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices", result["error"])
-        hold.release()
-        with peer(tmp_path, address, "shard-2", **DEVICE) as again:
-            again.wait_until(lambda: "listening on" in again.stderr)
-            resume = ("--resume", str(folder), "--zookeeper", address)
-            with Running("paramserver", "train", "--json", *resume, cwd=tmp_path) as training:
-                code, result = training.finish()
-    assert (code, result["status"]) == (0, "done")
+    assert (code, result["status"], result["restarts"]) == (0, "done", 1), training.stderr
+    assert re.search(r"lost shard-2 at [\d.:]+ \(\d of \d slices.*; resuming", training.stderr)
     assert final_weights(folder).tobytes() == train_single_process(8)
 
 
