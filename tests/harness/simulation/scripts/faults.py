@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import TYPE_CHECKING
 
+from nodes.frameworks.messages import ReadState
 from paramserver.training.replica.replica import ScriptReplica
+from tests.harness.simulation.loop import Process
+from tests.harness.simulation.scripts.deposition import Deposition
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
 if TYPE_CHECKING:
@@ -20,6 +24,21 @@ class Triggers:
         self._fabric = run.cluster.fabric
         self._rolled_back: tuple[int, int] | None = None  # the session and the attempt
         self._withheld: tuple[str, str] | None = None
+
+    def build_firewall(self) -> None:
+        """Keep the workers from connecting to each other."""
+        pairs = permutations((peer.name for peer in self._run.peers if peer.worker), 2)
+        if self._scenario.firewall == "refuse":
+            self._fabric.refused.update(pairs)
+        elif self._scenario.firewall == "drop":
+            self._fabric.silent.update(pairs)
+
+    def on_reply(self, server: Process, request: object) -> None:
+        """Kill a worker in the middle of the state that it sends to another, or cut off its power."""
+        if not isinstance(request, ReadState) or server.name == "host":
+            return
+        if request.index == self._scenario.kills_source_at and self._is_first("killed sources"):
+            self._run.crash(server.name, silently=self._run.loop.random.random() < 0.5)
 
     def _is_first(self, event: str) -> bool:
         """Count an event, unless it has already happened."""
@@ -50,12 +69,14 @@ class Triggers:
         return attempt == self._rolled_back
 
     def before_step(self, worker: WorkerProcess, step: int) -> None:
-        """Kill the main worker."""
+        """Kill or freeze the main worker."""
         assert worker.replica is not None
         scenario = self._scenario
         is_main = worker.replica.is_main
         if is_main and step == scenario.kills_main_in and self._is_first("killed main workers"):
             self._run.crash(worker.name, seconds=scenario.replaced_after)
+        if is_main and step == scenario.deposes_main_in and self._is_first("frozen main workers"):
+            Deposition(self._run, worker)
 
     def at_end(self, worker: WorkerProcess) -> None:
         """Kill the main worker in the code that only it runs after the last step."""

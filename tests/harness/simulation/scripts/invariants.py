@@ -9,8 +9,9 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from nodes.frameworks.messages import CommitState, ReadState, StateLocation
 from nodes.frameworks.project.messages import ReturnFiles
-from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, attempt_and_step
+from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, has_checkpoints, load_latest
 from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.errors import ParamserverError, UserError
 from tests.harness.simulation.loop import InvariantViolation, Process
@@ -32,7 +33,8 @@ class ScriptInvariants:
         self._claimant: WorkerProcess | None = None
         self._terms: dict[WorkerProcess, tuple[int, int, int]] = {}
         self._returned: list[int] = []  # the last content of the user's `LATEST_FILE`
-        run.cluster.fabric.on_reply = self._on_reply
+        self._checkpoint = (0, 0)  # the attempt and the step of the newest one
+        self._offered: set[str] = set()  # the names of the states that workers have offered
 
     def term_of(self, worker: WorkerProcess) -> tuple[int, int, int]:
         """Return a value that is greater for each later main worker."""
@@ -49,9 +51,25 @@ class ScriptInvariants:
         if other is not None and other.is_alive and other.group and not other.group.joined:
             self._fail(f"{other.name} and {worker.name} both run the main worker's set-up")
 
-    def _on_reply(self, _client: Process, _server: Process, request: object, _: object) -> None:
+    def before_step(self, worker: WorkerProcess, step: int) -> None:
+        """Check that no attempt repeats a step that an earlier attempt's checkpoint has."""
+        assert worker.replica is not None
+        attempt, saved = self._checkpoint
+        if worker.replica.spec.attempt > attempt and step < saved:
+            self._fail(f"{worker.name} takes step {step}, although a checkpoint has {saved} steps")
+
+    def on_reply(self, server: Process, request: object, reply: object) -> None:
+        """Check what a request has done to the user's files, and count the routes of the states."""
+        events = self._run.events
         if isinstance(request, ReturnFiles):
             self._check_returned_file()
+        elif isinstance(request, CommitState):
+            self._check_checkpoints()
+        elif isinstance(reply, StateLocation) and reply.state is not None and reply.holders:
+            self._offered.add(reply.state.name)
+            events["concurrent joins"] += len(reply.holders) > 1
+        elif isinstance(request, ReadState) and request.name in self._offered:
+            events["relayed ranges" if server.name == "host" else "direct ranges"] += 1
 
     def _check_returned_file(self) -> None:
         """Check that a deposed main worker has not overwritten the file of its successor."""
@@ -61,16 +79,20 @@ class ScriptInvariants:
             self._fail(f"{LATEST_FILE} has gone back from {self._returned} to {returned}")
         self._returned = returned
 
-    def check_checkpoints(self) -> None:
-        """Check that each checkpoint has the right state for its step."""
-        for file in self._run.output.glob(f"checkpoints/*/{STATE_FILE}"):
-            state = State(**json.loads(file.read_text()))
-            if state.place == "epoch_start":
-                self._fail("a checkpoint was saved at the start of an epoch")
-            if state.step != attempt_and_step(file.parent.name)[1]:
-                self._fail(f"checkpoint {file.parent.name} has the state of step {state.step}")
-            if state.weights != expected_weights(self._scenario.seed, state.step):
-                self._fail(f"checkpoint {file.parent.name} has wrong weights")
+    def _check_checkpoints(self) -> None:
+        """Check that the newest checkpoint has the state of its step, and is not behind another."""
+        if not has_checkpoints(self._run.output):
+            return
+        checkpoint = load_latest(self._run.output)
+        state = State(**json.loads((checkpoint.directory / STATE_FILE).read_text()))
+        step = checkpoint.step
+        if state.place == "epoch_start":
+            self._fail("a checkpoint was saved at the start of an epoch")
+        if (state.step, state.weights) != (step, expected_weights(self._scenario.seed, step)):
+            self._fail(f"the checkpoint of step {step} has {state}")
+        if step < self._checkpoint[1]:
+            self._fail(f"a checkpoint of step {step} follows one of step {self._checkpoint[1]}")
+        self._checkpoint = (checkpoint.spec.attempt, step)
 
     def check_failure(self, error: ParamserverError) -> None:
         """Check that the faults explain why ``paramserver run`` has ended with an error."""
@@ -83,6 +105,7 @@ class ScriptInvariants:
         run = self._run
         steps = self._scenario.steps
         epochs = steps // STEPS_PER_EPOCH
+        self._check_checkpoints()
         final = State(**TensorFile(run.output / MODEL_FILE).json_metadata("state"))
         expected = expected_weights(self._scenario.seed, steps)
         if (final.step, final.weights) != (steps, expected):
@@ -114,3 +137,7 @@ class ScriptInvariants:
         evicted = {name for name, why in state["eviction_causes"].items() if why != "not_admitted"}
         if state["attempt"] != attempts or evicted - run.expelled:
             raise InvariantViolation(f"attempt {state['attempt']} has evicted {state['evicted']}")
+        if run.events["relayed ranges"] and not (
+            self._scenario.firewall or state["evicted"] or attempts > 1
+        ):
+            raise InvariantViolation("the driver has relayed a state between connected workers")

@@ -19,11 +19,12 @@ from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.result import Result
 from tests.harness.simulation.cluster import Cluster, Member
 from tests.harness.simulation.faults import Fault, inject
-from tests.harness.simulation.loop import MAX_WORK, InvariantViolation, SimulatedLoop
+from tests.harness.simulation.loop import MAX_WORK, InvariantViolation, Process, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.scripts.faults import Triggers
 from tests.harness.simulation.scripts.invariants import ScriptInvariants
 from tests.harness.simulation.scripts.launcher import LaunchedPeer, LaunchedWorker
+from tests.harness.simulation.scripts.losses import HostLosses
 from tests.harness.simulation.scripts.scenario import SCRIPT, ScriptScenario
 from tests.harness.simulation.scripts.script import Script, State
 from tests.harness.simulation.scripts.session import SimulatedSession
@@ -83,7 +84,10 @@ class ScriptRun:
         for peer, speed in zip(self.peers, scenario.speeds, strict=False):
             peer.speed = speed
         self.triggers = Triggers(self)
+        self.triggers.build_firewall()
+        self.losses = HostLosses(self)
         self.invariants = ScriptInvariants(self)
+        fabric.on_reply = self._on_reply
 
     @property
     def sessions(self) -> int:
@@ -97,6 +101,10 @@ class ScriptRun:
         # A run waits for all shards that it has launched.
         shard.is_launched = all(name != late for _, late in self.scenario.joins)
         return shard
+
+    def _on_reply(self, _client: Process, server: Process, request: object, reply: object) -> None:
+        self.invariants.on_reply(server, request, reply)
+        self.triggers.on_reply(server, request)
 
     def _execute(self, worker: WorkerProcess) -> None:
         try:
@@ -130,8 +138,6 @@ class ScriptRun:
         self.results.append(session.result)
 
         def on_event(event: Event) -> None:
-            if event["kind"] == "checkpoint":
-                self.invariants.check_checkpoints()
             if event["kind"] != "progress":
                 return
             self.state = event["run"]
@@ -158,9 +164,12 @@ class ScriptRun:
         context = self.loop.default_process.context.copy()
         self.faults.append(self.loop.create_task(fault, context=context))
 
-    def crash(self, name: str, at: float = 0.0, seconds: float | None = None) -> None:
+    def crash(
+        self, name: str, at: float = 0.0, seconds: float | None = None, *, silently: bool = False
+    ) -> None:
         """Kill a peer in ``at`` seconds, and keep its host down for ``seconds``."""
-        fault = Fault("crash", at, seconds or self.loop.random.uniform(0.1, 2.0), name, name)
+        other = "host" if silently else name
+        fault = Fault("crash", at, seconds or self.loop.random.uniform(0.1, 2.0), name, other)
         self.disturb(inject(self.cluster, fault))
 
 
@@ -194,6 +203,7 @@ async def run_script_scenario(
             raise InvariantViolation(f"after {RUN_TIMEOUT:g} s, the run waits for {waits_for}")
         training.result()
         run.invariants.check_result()
+        run.losses.check_result()
     finally:
         for peer in run.peers:
             peer.is_lost = True

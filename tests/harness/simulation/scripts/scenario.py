@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
 from random import Random
+from typing import Literal, NamedTuple
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig
@@ -27,6 +28,7 @@ CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
 ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
 LIMITS = (
+    ("nodes.frameworks.state_files.RANGE_BYTES", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
     ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
@@ -35,6 +37,20 @@ LIMITS = (
     ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
+
+
+class HostLoss(NamedTuple):
+    """The loss of the shards and workers of ``hosts``, ``delay`` seconds after ``step`` has begun.
+
+    They lose power if ``is_silent``, and are killed otherwise. They come back after ``seconds``, or
+    with None only if no other host is left.
+    """
+
+    step: int
+    delay: float
+    hosts: tuple[str, ...]
+    is_silent: bool
+    seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +66,10 @@ class ScriptScenario:
         uses_main: True if the script has code under ``is_main``, which writes a file.
         claims_main: True if it asks before ``prepare`` whether it is the main worker.
         kills_claimant: True if the first worker that is granted that claim dies in its set-up.
+        kills_source_at: The first worker that serves this range of a state dies as it does so.
+        firewall: What happens to connections between workers, if they are not allowed.
+        deposes_main_in: The step from which the main worker may freeze; see `Deposition`.
+        losses: The losses of whole hosts, in the order of their steps.
         interrupts: The step in which a shard dies when only some replicas have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
         spoiled: The places at which a joining worker gets wrong weights.
@@ -74,6 +94,10 @@ class ScriptScenario:
     uses_main: bool = True
     claims_main: bool = False
     kills_claimant: bool = False
+    kills_source_at: int | None = None
+    firewall: Literal["refuse", "drop"] | None = None
+    deposes_main_in: int | None = None
+    losses: tuple[HostLoss, ...] = ()
     speeds: tuple[int, ...] = ()
     slow: float = 0.0
     lossy: float = 0.0
@@ -96,6 +120,70 @@ class ScriptScenario:
     def generate(cls, seed: int) -> ScriptScenario:
         """Generate the scenario of a seed."""
         rng = Random(seed)
+        if seed % 3 == 2:
+            return cls._with_host_losses(seed, rng)
+        return cls._with_random_faults(seed, rng)._with_transfers_and_claims(rng)
+
+    @classmethod
+    def _with_host_losses(cls, seed: int, rng: Random) -> ScriptScenario:
+        """Generate hosts with a shard and a worker each, of which any subset is lost once or twice."""
+        count = rng.choice((2, 3, 3, 4, 4))
+        hosts = [f"host-{index}" for index in range(count)]
+        steps = 2 * STEPS_PER_EPOCH
+        work = rng.choice((0.02, 0.2))
+        late = rng.choice((0, 0, 1, count - 1))
+        arrival = rng.uniform(0.2, 0.5 + steps * work / 2)
+        losses = [
+            HostLoss(
+                step,
+                round(rng.uniform(0.0, work), 3),
+                tuple(
+                    sorted(rng.sample(hosts, rng.choice((*range(1, count), *range(1, count + 1)))))
+                ),
+                is_silent=rng.random() < 0.5,
+                seconds=rng.choice((None, None, 0.2, 3.0)),
+            )
+            for step in sorted(rng.choices(range(1, steps), k=rng.choice((1, 1, 2))))
+        ]
+        return cls(
+            (SHARD, WORKER) * count,
+            steps,
+            work,
+            seed,
+            microbatches=rng.choice((None, count, count + 1)),
+            min_workers=count - late,
+            in_place=rng.random() < 0.2,
+            has_rows=rng.random() < 0.2,
+            uses_main=rng.random() < 0.2,
+            losses=tuple(losses),
+            slow=rng.choice((0.0, 0.02)),
+            joins=tuple((arrival, f"peer-{i}") for i in range(2 * (count - late), 2 * count)),
+            hosts=tuple(sorted(2 * hosts)),
+        )
+
+    def _with_transfers_and_claims(self, rng: Random) -> ScriptScenario:
+        """Add concurrent joins, faults of the state's transfer, and faults of the main role."""
+        scenario = self
+        if self.joins and rng.random() < 0.6:
+            arrival = self.joins[0][0]
+            others = range(self.members.count(SHARD) + 1, len(self.members))
+            joins = tuple((arrival, f"peer-{index}") for index in others)
+            scenario = replace(scenario, joins=joins, min_workers=1)
+        if not self.in_place:
+            scenario = replace(
+                scenario,
+                hosts=tuple(f"host-{index}" for index in range(len(self.members))),
+                kills_source_at=rng.randrange(2) if rng.random() < 0.25 else None,
+                firewall=rng.choice((None, None, None, None, "refuse", "drop")),
+            )
+        if rng.random() < 0.25:
+            scenario = replace(scenario, claims_main=True, kills_claimant=rng.random() < 0.3)
+        elif self.members.count(WORKER) > 1 and not self.main_setup and rng.random() < 0.4:
+            scenario = replace(scenario, deposes_main_in=rng.randrange(1, 3), work=0.2)
+        return replace(scenario, has_rows=rng.random() < 0.08)
+
+    @classmethod
+    def _with_random_faults(cls, seed: int, rng: Random) -> ScriptScenario:
         members = [SHARD] * rng.choice((1, 2, 2, 2)) + [WORKER] * rng.choice((1, 2, 2, 3, 3, 4))
         names = [f"peer-{index}" for index in range(len(members))]
         workers = names[members.count(SHARD) :]
@@ -191,7 +279,7 @@ class ScriptScenario:
         settings = [
             f"{field.name} {getattr(self, field.name)}"
             for field in fields(self)
-            if field.name not in ("members", "seed", "faults", "limits")
+            if field.name not in ("members", "seed", "faults", "limits", "hosts")
             and getattr(self, field.name) != field.default
         ]
         return f"script {roles}, {', '.join(settings)}: {'; '.join(map(str, self.faults))}"

@@ -205,6 +205,8 @@ class Script:
         if self._run.triggers.rolls_back(self._replica, step):
             group.roll_back("the simulation rolls back")
         self._run.triggers.before_step(self._worker, step)
+        self._run.losses.before_step(self._worker, step)
+        self._run.invariants.before_step(self._worker, step)
         if scenario.spoiled:
             self._check_admission()
         if scenario.has_rows and (group.pull_rows(step, 0, KEYS, True) != step).any():
