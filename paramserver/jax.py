@@ -3,7 +3,11 @@
 This module needs the optional dependencies in ``paramserver[jax]``.
 """
 
-from nodes.frameworks.jax.run import JaxRun, prepare
-from nodes.frameworks.worker.setup import host_first
+from paramserver.base import check_nodes_package
+
+check_nodes_package()
+
+from nodes.frameworks.jax.run import JaxRun, prepare  # noqa: E402
+from nodes.frameworks.worker.setup import host_first  # noqa: E402
 
 __all__ = ["JaxRun", "host_first", "prepare"]

@@ -3,6 +3,10 @@
 This module needs the optional dependencies in ``paramserver[lightning]``.
 """
 
-from nodes.frameworks.adapters.lightning import Strategy
+from paramserver.base import check_nodes_package
+
+check_nodes_package()
+
+from nodes.frameworks.adapters.lightning import Strategy  # noqa: E402
 
 __all__ = ["Strategy"]

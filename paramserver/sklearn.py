@@ -3,8 +3,9 @@
 This module needs the optional dependencies in ``paramserver[sklearn]``.
 """
 
-from paramserver.base import import_optional
+from paramserver.base import check_nodes_package, import_optional
 
+check_nodes_package()
 import_optional("sklearn", "paramserver.sklearn", "sklearn")
 
 from nodes.builtin.interop.sklearn import Classifier, Regressor  # noqa: E402

@@ -3,9 +3,13 @@
 This module needs the optional dependencies in ``paramserver[torch]``.
 """
 
-from nodes.frameworks.torch.embedding import Embedding, EmbeddingBag
-from nodes.frameworks.torch.model_file import load_model
-from nodes.frameworks.torch.run import TorchRun, prepare
-from nodes.frameworks.worker.setup import host_first
+from paramserver.base import check_nodes_package
+
+check_nodes_package()
+
+from nodes.frameworks.torch.embedding import Embedding, EmbeddingBag  # noqa: E402
+from nodes.frameworks.torch.model_file import load_model  # noqa: E402
+from nodes.frameworks.torch.run import TorchRun, prepare  # noqa: E402
+from nodes.frameworks.worker.setup import host_first  # noqa: E402
 
 __all__ = ["Embedding", "EmbeddingBag", "TorchRun", "host_first", "load_model", "prepare"]

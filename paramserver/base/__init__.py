@@ -54,7 +54,13 @@ if TYPE_CHECKING:
     from paramserver.base.lakehouse import refuse_lakehouse_files
     from paramserver.base.line_writer import LineWriter, nonblocking_echo
     from paramserver.base.loop import TERMINATION_SIGNALS, run_loop
-    from paramserver.base.package_names import INSTALL_ROOT, foreign_owner, safe_path
+    from paramserver.base.package_names import (
+        INSTALL_ROOT,
+        check_nodes_package,
+        check_script_directory,
+        foreign_owner,
+        safe_path,
+    )
     from paramserver.base.serial_executor import SerialExecutor
     from paramserver.base.spans import Span
     from paramserver.base.spark_errors import describe_failure, translate_spark_errors

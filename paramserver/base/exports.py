@@ -29,6 +29,10 @@ def lazy_exports(package: str) -> Callable[[str], object]:
     def get(name: str) -> object:
         if (module := exported_names(package).get(name)) is None:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        if package == "paramserver" and module.partition(".")[0] == "nodes":
+            from paramserver.base.package_names import check_nodes_package  # slow to import
+
+            check_nodes_package()
         return getattr(importlib.import_module(module), name)
 
     return get

@@ -1,12 +1,18 @@
 """Checks that ``import nodes`` resolves to this project's package.
 
 The name is generic: PyPI has an unrelated ``nodes``, and the current directory may hold a ``nodes.py``.
-The commands run this check first, so this module must not import ``nodes``.
+The commands, and the modules that re-export its names, run this check first. So this module must not
+import ``nodes``.
+
+Loading the package by its path would not help. A process has one module of each name, so a user's
+``from nodes import Graph`` would then silently get this project's class.
 """
 
 import contextlib
+import functools
 import os
 import sys
+from importlib.machinery import PathFinder
 from importlib.metadata import distributions
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,6 +23,7 @@ INSTALL_ROOT = Path(__file__).resolve().parents[2]
 """The directory that contains this project's ``paramserver`` and ``nodes`` packages."""
 
 
+@functools.cache
 def check_nodes_package() -> None:
     """Verify that ``nodes`` is importable and belongs to this project.
 
@@ -35,9 +42,29 @@ def check_nodes_package() -> None:
             "install paramserver in a separate virtual environment"
         )
     if actual != expected:
-        raise NotReady(
-            f"{actual} shadows paramserver's nodes package: rename it, or run from another directory"
-        )
+        raise _shadowed_by(actual)
+
+
+def check_script_directory(directory: Path) -> None:
+    """Verify that the directory from which a script imports its own modules has no ``nodes``.
+
+    A worker has imported the package before it starts the script, so `check_nodes_package` passes.
+
+    Raises:
+        NotReady: The directory has a module or a regular package of that name.
+    """
+    spec = PathFinder.find_spec("nodes", [str(directory)])
+    is_checkout = (directory / "paramserver" / "__init__.py").is_file()
+    if spec is not None and spec.origin is not None and not is_checkout:
+        raise _shadowed_by(Path(spec.origin))
+
+
+def _shadowed_by(file: Path) -> NotReady:
+    if file.name == "__init__.py":
+        file = file.parent
+    return NotReady(
+        f"{file} shadows paramserver's nodes package: rename it, or move it into a package of yours"
+    )
 
 
 def foreign_owner(file: Path) -> str | None:

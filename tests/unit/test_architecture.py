@@ -7,10 +7,12 @@ import importlib
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 
 import pytest
 
+from paramserver import __version__
 from paramserver.base.exports import exported_names
 from paramserver.base.package_names import INSTALL_ROOT
 from tests.harness.linux_names import MODULES, linux_names
@@ -163,3 +165,11 @@ def test_only_one_module_is_specific_to_linux() -> None:
 )
 def test_a_use_of_linux_is_found(source: str) -> None:
     assert len(list(system_specific_uses(source))) == 1
+
+
+def test_the_version_has_one_source() -> None:
+    settings = tomllib.loads((INSTALL_ROOT / "pyproject.toml").read_text())
+    assert "version" not in settings["project"]
+    assert settings["tool"]["hatch"]["version"]["path"] == "paramserver/__init__.py"
+    chart = (INSTALL_ROOT / "deploy/chart/Chart.yaml").read_text().splitlines()
+    assert {f"version: {__version__}", f"appVersion: {__version__}"} <= set(chart)

@@ -30,7 +30,7 @@ from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
 from nodes.frameworks.worker.setup import set_up
 from nodes.frameworks.worker.torchrun import explain_torchrun
-from paramserver.base import TERMINATION_SIGNALS, echo
+from paramserver.base import TERMINATION_SIGNALS, check_script_directory, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
 from paramserver.errors import NotReady, ParamserverError, UserError
@@ -76,6 +76,10 @@ def run_script(
         return process.fail(ScriptEnd(NotReady.exit_code, missing))
     sys.argv = [str(file) if local.is_module else local.target, *local.arguments]
     sys.path.insert(0, str(Path.cwd() if local.is_module else file.resolve().parent))
+    try:
+        check_script_directory(Path(sys.path[0]))
+    except NotReady as error:
+        return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     worker.output.install()
