@@ -2,8 +2,10 @@
 
 UserError                 exit code 2
 ├── DataError             a data file is missing, malformed or incompatible
+│   ├── InvalidRow        a row is malformed, and could be skipped
 │   └── EmptySplit        the data has too few rows for a validation split
 ├── ModelError            a model is invalid, or does not match its data
+├── NoSuchObject          an object store lacks a run's file
 ├── NotAdmitted           a worker that joins a script's run does not compute what the others do
 └── InvalidPoint          the values that a search chose for a trial give no valid recipe
 """
@@ -17,6 +19,10 @@ class DataError(UserError):
     """A data file is missing, malformed or incompatible. The message names the file and line."""
 
 
+class InvalidRow(DataError):
+    """A row is malformed or lacks a value. With `data.on_error = "skip"`, it would be left out."""
+
+
 class EmptySplit(DataError):
     """The validation split would be empty: the fraction `data.validation` is less than one row."""
 
@@ -26,6 +32,10 @@ class ModelError(UserError):
 
     The message names the recipe key or the file.
     """
+
+
+class NoSuchObject(UserError):
+    """A file of a run does not exist in its object store."""
 
 
 class NotAdmitted(UserError):

@@ -2,6 +2,7 @@
 
     ParamserverError                   exit 1   the run failed
     ├── Diverged
+    ├── ScriptFailed
     ├── UserError                      exit 2   invalid user input
     │   ├── ConfigurationError
     │   ├── ModelTooLarge
@@ -17,6 +18,7 @@
     │   ├── AuthenticationFailed
     │   ├── WrongCluster
     │   ├── StorageFailed
+    │   │   └── StorageFull
     │   └── OutOfMemory
     ├── TryAgain                       exit 75  transient failure: start again
     │   ├── Evicted
@@ -69,6 +71,7 @@ raises the same class again; see `from_wire` and `error_class`. A reply also car
 
 from __future__ import annotations
 
+import errno
 from typing import Any, ClassVar, Self
 
 
@@ -101,6 +104,18 @@ class ParamserverError(Exception):
         """The name of the error's class, such as "Diverged"."""
         return type(self).__name__
 
+    @property
+    def problem(self) -> str:
+        """The text without the advice that `with_advice` has added."""
+        return str(self.detail.get("problem", self.text))
+
+    def with_advice(self, advice: str) -> Self:
+        """Return a copy whose text ends with ``advice``, in place of any advice that was added before.
+
+        ``advice`` starts with its own punctuation, as in "; start it again".
+        """
+        return type(self)(self.problem + advice, **{**self.detail, "problem": self.problem})
+
     def copy(self) -> Self:
         """Return a copy without the traceback, which would keep its frames' locals alive."""
         return type(self)(self.text, **self.detail)
@@ -108,6 +123,10 @@ class ParamserverError(Exception):
 
 class Diverged(ParamserverError):
     """Training has diverged: the loss or a gradient is not finite, or the loss has exploded."""
+
+
+class ScriptFailed(ParamserverError):
+    """A user's script has raised an exception, or has exited with an error while it trained."""
 
 
 class UserError(ParamserverError):
@@ -176,6 +195,10 @@ class AuthenticationFailed(NotReady):
 
 class StorageFailed(NotReady):
     """``cluster.storage`` is full, unreachable or not mounted. The checkpoints in it are intact."""
+
+
+class StorageFull(StorageFailed):
+    """A disk or a quota has no room left, so that deleting files may help."""
 
 
 class OutOfMemory(NotReady):
@@ -396,6 +419,13 @@ class SessionExpired(StoreError):
 def from_wire(code: str, text: str, detail: dict[str, object]) -> ParamserverError:
     """Rebuild an error from its code, text and detail; an unknown code becomes `Rejected`."""
     return ParamserverError.kinds.get(code, Rejected)(text, **detail)
+
+
+def storage_error(text: str, error: OSError) -> StorageFailed:
+    """Return the error with ``text`` for a file operation that has failed with ``error``."""
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return StorageFull(text)
+    return StorageFailed(text)
 
 
 def error_class(exit_code: int, cause: str | None = None) -> type[ParamserverError]:

@@ -53,11 +53,13 @@ class ScriptEnd(NamedTuple):
             mistake that would recur after a restart.
         error: What went wrong, in one line.
         traceback: The traceback of the exception that ended it, if any.
+        cause: The name of the error class that describes the failure, if the exit code says too little.
     """
 
     exit_code: Annotated[int, Field(ge=0, le=255)]
     error: Text = ""
     traceback: Annotated[str, Field(max_length=MAX_TRACEBACK_CHARS)] = ""
+    cause: Name | None = None
 
 
 @message(7000)
@@ -124,6 +126,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
         rejection: Set if the script may have failed only because it joined a run in progress. It says
             whether the worker tries again at the start of an epoch, or exits.
         claims_main: True if its script asks, before it joins, whether it will be the main worker.
+        has_started: True once it has the project's files, and runs the script.
     """
 
     run: Name
@@ -138,6 +141,7 @@ class ReportScript(RequestMessage[ScriptDirective]):
     speaks: bool = False
     rejection: Rejection | None = None
     claims_main: bool = False
+    has_started: bool = False
 
 
 class StateInfo(NamedTuple):

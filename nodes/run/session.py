@@ -21,7 +21,7 @@ from nodes.run.peers import (
 from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
-from paramserver.base import echo, nonblocking_echo
+from paramserver.base import announce, echo, nonblocking_echo
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
 from paramserver.config import RunSpec, read_secret
@@ -290,7 +290,7 @@ class Session(ABC, Generic[P]):
 
     def stop(self, reason: str) -> None:
         """Stop gracefully: finish the current step, then save the model and a checkpoint."""
-        echo("stopping gracefully; interrupt again to stop immediately")
+        announce("stopping gracefully; interrupt again to stop immediately")
         self._stop_requested = True
         if self._driver is not None and self._driver.may_have_trained:
             self._driver.stop(reason)

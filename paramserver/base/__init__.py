@@ -133,6 +133,7 @@ if TYPE_CHECKING:
         root_cause,
     )
     from paramserver.base.wording import (
+        announce,
         describe_repeated,
         describe_shortfall,
         did_you_mean,
@@ -144,6 +145,7 @@ if TYPE_CHECKING:
         format_columns,
         format_rate,
         join_first,
+        mute_announcements,
         mute_notes,
         only_warnings,
         pluralize,

@@ -132,6 +132,12 @@ def echo(text: str) -> None:
             print(text, file=sys.stderr, flush=True)
 
 
+def announce(text: str) -> None:
+    """Print a routine message about a run, such as its name; see `mute_announcements`."""
+    if _announces.get():
+        echo(text)
+
+
 def draw_status(text: str) -> bool:
     """Show a line that the next one overwrites, such as a progress bar; "" erases it.
 
@@ -151,6 +157,7 @@ def draw_status(text: str) -> bool:
 _sink: ContextVar[Callable[[str], None] | None] = ContextVar("sink", default=None)
 _record: ContextVar[list[str] | None] = ContextVar("record", default=None)
 _muted: ContextVar[bool] = ContextVar("muted", default=False)
+_announces: ContextVar[bool] = ContextVar("announces", default=True)
 _status: ContextVar[str] = ContextVar("status", default="")
 _replacements: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("replacements", default=())
 
@@ -207,3 +214,8 @@ def mute_notes(muted: bool = True) -> AbstractContextManager[object]:
     Progress output does so.
     """
     return _setting(_muted, muted)
+
+
+def mute_announcements() -> AbstractContextManager[object]:
+    """Discard `announce` output within this context, as a search does for its many runs."""
+    return _setting(_announces, False)

@@ -93,12 +93,12 @@ def sample_loss(
 
 def suggest_learning_rate(
     state: RunDocument, untrained: float | None, pretrain: PretrainConfig
-) -> str:
-    """Return a ``--set`` argument with a learning rate for resuming a run that diverged."""
+) -> tuple[str, float]:
+    """Return the key and the value of a lower learning rate, for resuming a run that diverged."""
     ends = [(end.get("pretraining"), end["metrics"].get("loss")) for end in epoch_ends(state)]
     if state["pretraining"] is not None or exploded_since_pretraining(ends, untrained):
-        return f"pretrain.learning_rate={min(pretrain.learning_rate) / 10:.3g}"
-    return f"train.learning_rate={rate_after_divergence(state, untrained):.3g}"
+        return "pretrain.learning_rate", min(pretrain.learning_rate) / 10
+    return "train.learning_rate", rate_after_divergence(state, untrained)
 
 
 def rate_after_divergence(state: RunDocument, untrained: float | None) -> float:

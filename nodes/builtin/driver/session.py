@@ -37,7 +37,7 @@ from nodes.run import (
     with_peer_per_gpu,
     with_peers,
 )
-from paramserver.base import echo, pluralize, run_loop, write_atomic
+from paramserver.base import announce, echo, pluralize, run_loop, write_atomic
 from paramserver.checkpoint import run_location
 from paramserver.errors import (
     ConfigurationError,
@@ -282,7 +282,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         if info is not None:
             result.device = info.label
             echo(f"device: {info}")
-        echo(repr(plan.task.dataset))
+        announce(repr(plan.task.dataset))
         if plan.task.dataset.schema.target is not None:
             variances = dataset.manifest.targets.variance  # not 1 if the scale is another model's
             loss = sum(variances) / len(variances) if dataset.schema.inherited else 1
@@ -303,7 +303,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         length = pluralize(epochs, "epoch") + first
         if recipe.follow.enabled:
             length = f"following {recipe.data.path}"
-        echo(f"run {result.run}: {size}, {method}, {length}")
+        announce(f"run {result.run}: {size}, {method}, {length}")
         if checkpoint is not None and (version := checkpoint.manifest.version) is not None:
             echo(f"resuming from version {version.number}")
         elif checkpoint is not None:
@@ -341,9 +341,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         task, recipe = plan.task, plan.task.recipe
         await self._connect_and_drive(plan, stream, page)
         if result.failed_with(Diverged) and stream.run is not None:
-            found = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
-            self._remedy = ("--set", found)
-            if task.model.sparse_tables and result.error and "train.learning_rate" in result.error:
+            key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)
+            self._remedy = ("--set", f"{key}={rate:.3g}")
+            if task.model.sparse_tables and result.error and key == "train.learning_rate":
                 result.error += (
                     "; that applies only to dense weights: for the rows, lower the sparse layers' "
                     "optimizer.learning_rate in a new run"

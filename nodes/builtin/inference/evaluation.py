@@ -25,7 +25,7 @@ from nodes.builtin.inference.metric_state import MetricState, compute_state, mer
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
-from nodes.errors import DataError
+from nodes.errors import DataError, InvalidRow
 from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
 from paramserver.base import Doubles, Floats, echo, open_file, pluralize, suppress_echo
 from paramserver.checkpoint import Bucket, ObjectUrl
@@ -128,13 +128,9 @@ def _with_evaluation_advice() -> Iterator[None]:
     """Replace the advice to set `data.on_error`, which an evaluation takes from the model."""
     try:
         yield
-    except DataError as error:
-        from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE  # slow to import
-
-        if SKIP_ADVICE not in str(error):
-            raise
+    except InvalidRow as error:
         advice = 'leave out such rows: filter with --sql, or train with data.on_error = "skip"'
-        raise DataError(str(error).replace(SKIP_ADVICE, advice)) from None
+        raise error.with_advice(f", or {advice}") from None
 
 
 def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str, object]:

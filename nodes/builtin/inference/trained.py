@@ -34,7 +34,7 @@ from nodes.builtin.models.file import (
 )
 from nodes.builtin.models.forward import Forward, HostForward, RowTable
 from nodes.builtin.models.model import Model
-from nodes.errors import DataError, ModelError
+from nodes.errors import DataError, ModelError, NoSuchObject
 from paramserver.base import Doubles, Floats, join_first, pluralize
 from paramserver.checkpoint import (
     MappedRows,
@@ -98,12 +98,7 @@ def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
     if version is not None or _has_versions(file):
         return _read_version(file, version)
     if isinstance(file, ObjectUrl):
-        try:
-            return _download(file if file.key.endswith(".safetensors") else file / MODEL_FILE)
-        except ModelError as error:
-            if str(error).endswith("no such object"):
-                _suggest_export(file)
-            raise
+        return _download(file)
     if file.is_dir():
         if not (file / MODEL_FILE).is_file():
             _suggest_export(file)
@@ -180,9 +175,10 @@ def write_trained(path: Path, trained: TrainedModel) -> None:
         add_rows(path, trained.rows)
 
 
-def _download(url: ObjectUrl) -> TrainedModel:
+def _download(location: ObjectUrl) -> TrainedModel:
     from nodes.builtin.data.remote.run_files import local_run_file  # slow to import
 
+    url = location if location.key.endswith(".safetensors") else location / MODEL_FILE
     try:
         with local_run_file(url) as file:
             try:
@@ -190,6 +186,8 @@ def _download(url: ObjectUrl) -> TrainedModel:
             except ModelError as error:
                 raise ModelError(str(error).replace(str(file), str(url))) from None
     except UserError as error:
+        if isinstance(error, NoSuchObject):
+            _suggest_export(location)
         raise ModelError(str(error)) from None
 
 

@@ -17,7 +17,7 @@ from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.ranking import scalar_metrics, score_model
 from nodes.builtin.search.records import Trial, is_compared
 from nodes.run import SessionRun, record_outcome
-from paramserver.base import echo, redirect_echo
+from paramserver.base import echo, mute_announcements, redirect_echo
 from paramserver.checkpoint import (
     BEST_FILE,
     MODEL_FILE,
@@ -187,7 +187,11 @@ class Attempt(ProgressDisplay):
 
     def _train(self, dataset: Dataset) -> None:
         try:
-            with redirect_echo(lambda text: self.on_message(self, text)), self._cleanup:
+            with (
+                redirect_echo(lambda text: self.on_message(self, text)),
+                mute_announcements(),
+                self._cleanup,
+            ):
                 self._session_run()
                 self._session_run.outcome.result()
             if self._result.status == "done" and self.metric != self.recipe.early_stopping.metric:
@@ -244,7 +248,9 @@ class Attempt(ProgressDisplay):
         if self._error is None:
             raise TryAgain(f"stopped: {result.stopped_because or result.error}")
         if isinstance(self._error, Diverged | ModelTooLarge):  # the trial's values are at fault
-            return replace(trial, status="failed", error=str(self._error).partition("; kept ")[0])
+            # The driver's error adds which model it has kept, but a search deletes that model.
+            reported = self.run["error"] if self.run is not None else None
+            return replace(trial, status="failed", error=reported or str(self._error))
         raise self._error
 
     def _model_metrics(self) -> dict[str, float] | None:

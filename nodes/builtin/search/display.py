@@ -11,14 +11,12 @@ from nodes.builtin.search.attempt import Attempt
 from nodes.builtin.search.records import Trial, ranked
 from nodes.builtin.search.report import format_score
 from nodes.builtin.search.space import format_point
-from paramserver.base import draw_status, echo, pluralize, redirect_echo
+from paramserver.base import draw_status, echo, mute_announcements, pluralize, redirect_echo
 from paramserver.monitor import in_foreground
 
 STATUS_INTERVAL = 30.0
 """Seconds between status lines where they cannot be redrawn."""
 REDRAW_INTERVAL = 0.1
-PER_RUN_MESSAGES = ("run ", "status page: ", "stopping gracefully", "<Dataset ")
-"""The prefixes of the messages that every run prints. A search hides them for its trials."""
 
 
 class Display:
@@ -43,17 +41,16 @@ class Display:
         outer = copy_context()
 
         def show(text: str) -> None:
-            if text not in self._notes and not text.startswith(PER_RUN_MESSAGES):
+            if text not in self._notes:
                 self._notes.add(text)
                 outer.copy().run(echo, text)
 
-        with redirect_echo(show):
+        with redirect_echo(show), mute_announcements():
             yield
 
     def relay(self, trial: Trial, text: str) -> None:
         """Show a message of a running trial, such as that its peers are queued or were restarted."""
-        if not text.startswith(PER_RUN_MESSAGES):
-            echo(f"trial {trial.number}: {text}")
+        echo(f"trial {trial.number}: {text}")
 
     def ended(self, trial: Trial, *, is_best: bool) -> None:
         """Show a trial's outcome."""

@@ -158,8 +158,8 @@ class SearchRunner:
                 return
             self._lost[number] += 1
             if isinstance(error, UserError | NotReady) or self._lost[number] >= MAX_ATTEMPTS:
-                raise type(error)(f"trial {number}: {_without_resume_hint(error)}") from error
-            echo(f"trial {number}: {_without_resume_hint(error)}; trying again")
+                raise type(error)(f"trial {number}: {error.problem}") from error
+            echo(f"trial {number}: {error.problem}; trying again")
             self._waiting.append(attempt.trial)
         else:
             self._record(trial)
@@ -204,8 +204,3 @@ class SearchRunner:
             yield
         finally:
             self._may_abort = False
-
-
-def _without_resume_hint(error: ParamserverError) -> str:
-    """Return an error's text without the advice to resume the run, as the search does that itself."""
-    return str(error).partition("; resume from ")[0].partition("; the run has no checkpoint")[0]

@@ -141,7 +141,7 @@ async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
     while (state := found.state) and not state.ended and not (state.attached and found.driven):
         if state.attached:
             notice = f"stopping run {run}: waiting for a driver"
-        elif state.waits_for == "a driver":
+        elif state.needs_driver:
             notice = f"stopping run {run}: waiting for a shard to start its driver"
         else:
             notice = f"stopping run {run}; it stops even if you interrupt this command"

@@ -250,7 +250,9 @@ class Roster:
     def _turn_away(self, worker: ScriptWorker, end: ScriptEnd) -> None:
         worker.dismissal, worker.final = end, True
         if worker.report.name in self._launched:
-            self.last_failure = error_class(end.exit_code)(f"{worker.report.name}: {end.error}")
+            self.last_failure = error_class(end.exit_code, end.cause)(
+                f"{worker.report.name}: {end.error}"
+            )
 
     def _record_rejection(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
         """Record the failure of a worker that was not admitted."""
@@ -285,7 +287,7 @@ class Roster:
             self.messages += [line for line in worker.unshown if line.text not in self._shown]
             self._shown.extend(line.text for line in worker.unshown)
         recurs = self._record_exception(worker, end)
-        error = error_class(end.exit_code)(f"{name}: {end.error}")
+        error = error_class(end.exit_code, end.cause)(f"{name}: {end.error}")
         # Before `prepare`, a failure ends the run only if training has not begun.
         is_fatal = (mistake or recurs) if accepted else self._steps is None
         if not own:

@@ -17,7 +17,6 @@ from nodes.frameworks.messages import (
     ScriptEnd,
     ScriptSetup,
 )
-from nodes.frameworks.project.copy import COPYING, RECEIVING
 from paramserver.base import LEAVE_TIMEOUT, Notifier, PauseAwareClock, echo
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, Unsupported
@@ -148,7 +147,7 @@ class ScriptService:
                 echo(
                     f"waiting for {names} to call prepare() ({now - started:.0f} s so far){status}"
                 )
-                has_started = not roster.status.startswith((RECEIVING, COPYING))
+                has_started = any(report.has_started for report in slow)
                 notices = notices + 1 if has_started else 0
                 # At the first notice, a correct script may still be importing its framework.
                 if roster.description is None and notices == 2:

@@ -31,7 +31,7 @@ from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Floats
 from paramserver.config import Optimizer
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import Diverged, ParamserverError, UserError
 from paramserver_kernels.engine.magnitude import is_finite
 
 log = logging.getLogger(__name__)
@@ -319,7 +319,7 @@ class LocalRounds:
             else:
                 change = changes[name]
                 if change is None or not is_finite(change):
-                    raise ParamserverError(
+                    raise Diverged(
                         f"training diverged: the local steps before step {self._context.step} have "
                         f"given {name} NaN or infinity; lower the learning rate"
                     )

@@ -23,8 +23,6 @@ from paramserver.errors import BlobUnavailable, TryAgain
 from paramserver_kernels.operating_system import files_being_written
 
 LOCK_INTERVAL = 0.05
-RECEIVING, COPYING = "receiving the project", "copying the project"
-"""How a worker's status begins while it prepares for its script."""
 Download = Callable[[Mapping[str, int], Callable[[memoryview], object]], None]
 """The blocking form of `ProjectClient.download`."""
 
@@ -41,7 +39,7 @@ def complete_snapshot(
         cache.remember(key, snapshot.digest, b"")
         missing = store.missing(missing)
         cache.make_room(total := sum(missing.values()))
-        progress = ByteProgress(RECEIVING, total, show)
+        progress = ByteProgress("receiving the project", total, show)
         download(missing, BlobStore(store.directory, progress).add)
     return sum(missing.values())
 
@@ -110,7 +108,7 @@ class WorkingCopy:
             fetched = complete_snapshot(snapshot, self.cache, download, report)
             total = sum(version.size for version in manifest.files.values())
             self.cache.make_room(total)
-            progress = ByteProgress(COPYING, total, report)
+            progress = ByteProgress("copying the project", total, report)
             store = BlobStore(snapshot.store.directory, progress)
             for directory in (manifest.directory, *manifest.directories):
                 os.makedirs(self.locate(directory), exist_ok=True)

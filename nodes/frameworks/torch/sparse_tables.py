@@ -34,7 +34,7 @@ from nodes.frameworks.torch.row_sources import Lookup, RunRows, StoredRows, refu
 from nodes.frameworks.worker import current_group
 from paramserver.base import Floats
 from paramserver.config import Ids, RowBlock, add_blocks, coalesce, distinct_keys, parse_table_spec
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import Diverged, UserError
 from paramserver.shard import LocalRows
 
 
@@ -237,7 +237,7 @@ class SparseTables:
                     "one: step each optimizer once, with no embedding call or loop in between"
                 )
             if not np.isfinite(pending.block.values).all():
-                raise ParamserverError(
+                raise Diverged(
                     f"training diverged: the gradient of {name} has NaN or infinity in step {step}"
                 )
             self._released[name] = pending.block

@@ -91,6 +91,7 @@ class WorkerPeer:
         self.standing = self._role.standing
         self.standing.is_deferred = restarter.is_deferred
         self.has_claim: bool | None = None
+        self.has_started = False
         self._differs = False
         self._sending = asyncio.Lock()  # the driver drops lines that arrive out of order
         self._loop: asyncio.AbstractEventLoop
@@ -340,6 +341,7 @@ class WorkerPeer:
             last=last,
             rejection=self.standing.rejection,
             claims_main=claims_main,
+            has_started=self.has_started,
         )
         async with self._sending:
             directive = await self._link.request(report, body)

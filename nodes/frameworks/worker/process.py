@@ -33,7 +33,7 @@ from nodes.frameworks.worker.torchrun import explain_torchrun
 from paramserver.base import TERMINATION_SIGNALS, check_script_directory, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
-from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver.errors import Diverged, NotReady, ParamserverError, ScriptFailed, UserError
 from paramserver_kernels.operating_system import die_with_parent
 
 MAX_ERROR_CHARS = 16_000
@@ -71,6 +71,7 @@ def run_script(
     except ParamserverError as error:
         return process.fail(ScriptEnd(error.exit_code, _line(str(error))))
     worker.output.show_status("")
+    worker.has_started = True
     if file is None:
         missing = f"{command.target} does not exist on {socket.gethostname()}: install it there"
         return process.fail(ScriptEnd(NotReady.exit_code, missing))
@@ -244,7 +245,7 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         code = (error.code if error is not None else 0) or 0
         how = f"exited with code {code}" if isinstance(code, int) else f"exited ({code})"
         if joined:
-            return ScriptEnd(1, _line(f"{script} {how}"))
+            return ScriptEnd(1, _line(f"{script} {how}"), cause=ScriptFailed.__name__)
         if not code:
             how = f"ended without training: {ADD_PREPARE}"
             return ScriptEnd(UserError.exit_code, _line(f"{script} {how}"))
@@ -268,7 +269,8 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         return ScriptEnd(UserError.exit_code, _line(f"{where}{mistake}{source}"))
     text = "".join(traceback.format_exception(type(error), error, trace))
     summary = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}".rstrip(": ")
-    return ScriptEnd(1, _line(summary), _encodable(text)[-MAX_TRACEBACK_CHARS:])
+    cause = Diverged if isinstance(error, Diverged) else ScriptFailed
+    return ScriptEnd(1, _line(summary), _encodable(text)[-MAX_TRACEBACK_CHARS:], cause.__name__)
 
 
 def _short(path: str) -> str:

@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import itertools
 import logging
-import os
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -55,6 +53,7 @@ from paramserver.errors import (
     OutOfMemory,
     ParamserverError,
     StorageFailed,
+    StorageFull,
 )
 from paramserver.scheduler import new_run, read_progress
 from paramserver.scheduler.messages import ResumeRun
@@ -194,8 +193,8 @@ class Checkpointer:
         except ParamserverError as error:
             with contextlib.suppress(ParamserverError):
                 await run(checkpoints.abandon, folders)
-            # An outage is no reason to delete checkpoints. Only the text of a shard's error arrives.
-            if any(os.strerror(full) in str(error) for full in (errno.ENOSPC, errno.EDQUOT)):
+            # An outage is no reason to delete checkpoints.
+            if isinstance(error, StorageFull):
                 await self._collect(log, keep._replace(checkpoints=MIN_KEPT))
             raise
         if version is not None:

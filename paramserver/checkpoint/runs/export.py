@@ -24,7 +24,7 @@ from paramserver.checkpoint.slices.files import decode, row_file_tensors
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.checkpoint.tensors import Tensors
 from paramserver.config import KEY_BYTES, RowBlock, TableSpec
-from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.errors import BadCheckpoint, storage_error
 from paramserver.shard import WEIGHTS_TENSOR
 
 MAX_IN_MEMORY = 64 << 20
@@ -156,8 +156,8 @@ class ModelExport:
             with self._lock:
                 yield
         except OSError as error:
-            raise StorageFailed(
-                f"cannot write a model in {self._scratch}: {error.strerror}"
+            raise storage_error(
+                f"cannot write a model in {self._scratch}: {error.strerror}", error
             ) from error
 
 

@@ -16,7 +16,7 @@ from typing import BinaryIO
 from paramserver.base import StoredFormat, content_hash, open_file
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
-from paramserver.errors import ParamserverError, StorageFailed
+from paramserver.errors import ParamserverError, StorageFailed, storage_error
 from paramserver_kernels.operating_system import sync_to_disk
 
 Content = bytes | bytearray | memoryview
@@ -321,7 +321,7 @@ class LocalDirectory(Directory):
             reason = error.strerror or error
             if isinstance(error, FileNotFoundError) and not os.path.exists(self._root):
                 reason = f"{self._root} is missing, or not mounted"
-            raise StorageFailed(f"cannot {verb} {self._root / key}: {reason}") from None
+            raise storage_error(f"cannot {verb} {self._root / key}: {reason}", error) from None
 
 
 def _claim_and_replace(staged: Path, path: Path) -> bool:

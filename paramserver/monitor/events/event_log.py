@@ -8,7 +8,8 @@ A follow run adds its ``version``. An event's own fields are added, and take pre
 - Journal events: see `paramserver.scheduler.run_document.JournalEvent`.
 - ``gap``: ``missed``, the number of journal events that the driver was too slow to read.
 - ``progress``: no further fields; written at most once per second while steps complete.
-- ``end``: ``status``, ``error``, ``stopped_because``, ``test_metrics`` and ``seconds`` of training.
+- ``end``: ``status``, ``error``, ``cause``, ``stopped_because``, ``test_metrics`` and ``seconds`` of
+  training.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class EventLog:
                 self._progress_time, self._progress_step = now, run["steps"]
                 self._write({"kind": "progress"}, now)
         elif event["kind"] == "end":
-            names = ("status", "error", "stopped_because", "seconds")
+            names = ("status", "error", "cause", "stopped_because", "seconds")
             end = {name: getattr(event["result"], name) for name in names}
             # The driver, not the workers, tests weights that it restored.
             tested = self._run.get("test_metrics") or event["result"].test_metrics

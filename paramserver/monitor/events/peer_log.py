@@ -37,9 +37,8 @@ async def log_cluster_events(peer: PeerContext) -> None:
     def map_changed() -> bool:
         return view.map is not cluster_map
 
-    def write(run: str, line: str) -> None:
-        ambiguous = len(run_logs) > 1 and not line.startswith(f"run {run} ")
-        log.info("%s", f"run {run}: {line}" if ambiguous else line)
+    def write_event(run: str, line: str) -> None:
+        log.info("%s", f"run {run}: {line}" if len(run_logs) > 1 else line)
 
     while True:
         cluster_map = view.map
@@ -58,7 +57,7 @@ async def log_cluster_events(peer: PeerContext) -> None:
             del run_logs[name]
         for name, document in documents.items():
             if name not in run_logs:
-                run_logs[name] = AttemptLog(partial(write, name))
+                run_logs[name] = AttemptLog(partial(log.info, "%s"), partial(write_event, name))
             run_logs[name].update((name, cluster_map.runs[name].attempt), document)
         await view.changes.until(map_changed, POLL_INTERVAL)  # a run may be shorter than one poll
 
@@ -117,18 +116,25 @@ class AttemptLog:
     """Writes the start, the events and the outcome of each attempt of a run.
 
     Args:
-        write: Called with each line.
+        write: Called with each line that names the run.
+        write_event: Called with the line of each event, which does not.
         clock: Returns monotonic seconds.
     """
 
-    def __init__(self, write: Callable[[str], None], clock: Clock = time.monotonic) -> None:
+    def __init__(
+        self,
+        write: Callable[[str], None],
+        write_event: Callable[[str], None],
+        clock: Clock = time.monotonic,
+    ) -> None:
         self._write = write
+        self._write_event = write_event
         self._clock = clock
         self._select(None)
 
     def _select(self, attempt: tuple[str, int] | None) -> None:
         self._attempt, self._ended = attempt, attempt is None
-        self._lines = EventLines(self._write, EPOCH_LOG_INTERVAL, self._clock)
+        self._lines = EventLines(self._write_event, EPOCH_LOG_INTERVAL, self._clock)
         self._stream = EventStream(self._lines)
         self._no_workers = _Debouncer()
 

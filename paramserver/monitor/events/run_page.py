@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
-from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
+from paramserver.base import TERMINATION_SIGNALS, announce, echo, run_loop
 from paramserver.config import PeerConfig, StatusTokens
 from paramserver.errors import ParamserverError
 from paramserver.monitor.status.document import VERSION, Status
@@ -58,7 +58,7 @@ class RunPage:
         self._port = int(peer.status_address.rpartition(":")[2])
         self._tokens = peer.status_tokens
         peer.show_run(self.document)
-        echo(f"status page: {page_url(peer.status_address, self._tokens)}")
+        announce(f"status page: {page_url(peer.status_address, self._tokens)}")
         try:
             yield
         except asyncio.CancelledError:

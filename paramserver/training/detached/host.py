@@ -169,14 +169,22 @@ class DriverHost:
         me, call = self._peer.me, self._calls.run
         state = await call(run.claim, tenure, Claim(owner=me))
         if state is not None and not state.ended:
-            state = state.updated(host=me.name, attached=False, waits_for="its driver to start")
+            state = state.updated(
+                host=me.name, attached=False, needs_driver=False, waits_for="its driver to start"
+            )
             if run.name in self._exits:
                 error = self._exits.pop(run.name) or state.error
                 state = state.updated(failures=state.failures + 1, error=error)
             if state.failures >= MAX_FAILURES:
                 error = f"{MAX_FAILURES} drivers failed in a row; the last: {state.error}"
                 log.warning("run %s failed: %s", run.name, error)
-                state = state.updated(status="failed", exit_code=1, error=error, waits_for=None)
+                state = state.updated(
+                    status="failed",
+                    exit_code=1,
+                    cause=ParamserverError.__name__,
+                    error=error,
+                    waits_for=None,
+                )
         if state is not None:
             await call(run.write_state, state)
         if state is None or state.ended:

@@ -129,7 +129,9 @@ class RunState(FrozenModel):
             output files to the storage.
         status: "running" until the run has ended, and then the status of its result.
         waits_for: What it waits for, if it is not training.
+        needs_driver: True from its submission, or from when a driver gave up, until a shard claims it.
         error: Why it failed, or why its last driver gave up.
+        cause: The name of the class of the error with which it failed.
         exit_code: The exit code that ``paramserver train`` would have had.
         epochs: Completed epochs.
         steps: Completed steps.
@@ -148,7 +150,9 @@ class RunState(FrozenModel):
     attached: bool = False
     status: Literal["running", "done", "stopped", "failed"] = "running"
     waits_for: Text | None = None
+    needs_driver: bool = False
     error: Text | None = None
+    cause: Text | None = None
     exit_code: int = 0
     epochs: int = 0
     steps: int = 0
@@ -350,6 +354,7 @@ class StoredRun:
                 host=driver[0] if driver is not None else None,
                 attached=driver is not None,
                 waits_for="a driver" if driver is None else None,
+                needs_driver=driver is None,
             )
             self.write_state(state)
         self._write_twice(self._key("open", 0), b"")

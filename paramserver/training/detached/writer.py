@@ -56,6 +56,7 @@ LOG_FILE = "driver-{}.log"
 RUNNING_FILES = (LOG_FILE.format("*"), "*.toml", EVENTS_FILE, BEST_FILE)
 FINAL_FILES = (MODEL_FILE, RESULT_FILE)
 RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
+"""The exit codes of all failures that another driver, or a later try, may not meet."""
 
 
 def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
@@ -233,18 +234,21 @@ class StoredDriver:
         elif isinstance(error := training.exception(), ParamserverError):
             if isinstance(error, LockLost):
                 raise error
-            result.status, result.error, code = "failed", str(error), error.exit_code
+            result.fail(error)
+            code = error.exit_code
         elif error is not None:
             raise error
         transient = code in RETRIED_EXIT_CODES or result.status == "stopped"
         if transient and not await self._call(writer.stored.stop_requested):
             reason = result.error or result.stopped_because
             log.warning("leaving the run to the next driver: %s", reason)
-            await self._store({"error": reason, "waits_for": "a driver"}, final=False)
+            await self._store(
+                {"error": reason, "waits_for": "a driver", "needs_driver": True}, final=False
+            )
         else:
             result.write(writer.directory)
             outcome = {"status": result.status, "error": result.error, "exit_code": code}
-            await self._store({**outcome, "waits_for": None}, final=True)
+            await self._store({**outcome, "cause": result.cause, "waits_for": None}, final=True)
         # The run is withdrawn last. If this driver died before it had stored the outcome, its successor
         # could still save the model from the shards.
         await withdraw(self.peer, result.run, writer.state.tenure)

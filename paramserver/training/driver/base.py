@@ -12,6 +12,7 @@ from typing import Self
 
 from paramserver.base import (
     PauseAwareClock,
+    announce,
     echo,
     pluralize,
     root_cause,
@@ -179,7 +180,7 @@ class BaseDriver(ABC):
         self._announced_wait = reason
         if reason not in (None, last):
             state = "paused" if self._is_starved else "queued"
-            echo(f"run {self._spec.name} is {state}: waiting for {reason}")
+            announce(f"run {self._spec.name} is {state}: waiting for {reason}")
 
     def waits_for(self) -> str | None:
         """Describe what the run is waiting for; return None if it is in progress."""

@@ -56,7 +56,7 @@ async def drive(
             if restarts and driver.plan.renews_restarts and log and log.newest != newest:
                 limit = result.restarts + 1 + restarts
             if driver.stopping or result.restarts >= limit:
-                raise SlicesLost(f"{error}; {_advice(driver)}") from error
+                raise error.with_advice(f"; {_advice(driver)}") from error
             lost = str(error)
         except BadCheckpoint as error:
             if driver.started or driver.plan.resume is None:
@@ -66,7 +66,7 @@ async def drive(
             continue
         resume = await loop.run_in_executor(None, driver.plan.latest_resume)
         if driver.stopping:  # a stop was requested while the checkpoint loaded
-            raise SlicesLost(f"{lost}; {_advice(driver)}")
+            raise SlicesLost(lost).with_advice(f"; {_advice(driver)}")
         result.restarts += 1
         action = (
             f"resuming from {resume.checkpoint.directory}" if resume else "starting from scratch"

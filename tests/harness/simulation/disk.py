@@ -17,7 +17,7 @@ import safetensors.numpy
 
 from paramserver.base.arrays import Floats
 from paramserver.checkpoint.storage.directory import Content, Directory
-from paramserver.errors import StorageFailed
+from paramserver.errors import StorageFailed, StorageFull
 from tests.harness.simulation.loop import Process, SimulatedLoop, WouldBlock
 from tests.harness.simulation.trace import Trace
 
@@ -367,7 +367,7 @@ class FaultyDisk(Directory):
 
     def _store(self, files: dict[str, bytes], key: str, content: bytes) -> None:
         if self.outage == "full" and content:
-            raise StorageFailed(f"cannot write {key}: No space left on device")
+            raise StorageFull(f"cannot write {key}: No space left on device")
         self._trace.add(self.loop.time(), f"{self.loop.running().name} writes {key}")
         self.oracle.on_write(key, content)
         files[key] = content

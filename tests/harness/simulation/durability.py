@@ -38,7 +38,7 @@ from paramserver.errors import (
     RequestFailed,
     RolledBack,
     ShardFull,
-    StorageFailed,
+    StorageFull,
 )
 from paramserver.rpc.pool import ConnectionPool
 from paramserver.rpc.tcp.liveness import idle_timeout_for
@@ -89,7 +89,7 @@ class MemoryDirectory(Directory):
     def write(self, key: str, *parts: Content) -> None:
         """See `Directory.write`."""
         if self.full and any(parts):
-            raise StorageFailed(f"cannot write {key}: No space left on device")
+            raise StorageFull(f"cannot write {key}: No space left on device")
         self.files[key] = b"".join(parts)
 
     def create(self, key: str, content: bytes) -> bool:

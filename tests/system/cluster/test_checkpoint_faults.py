@@ -16,7 +16,7 @@ from paramserver.checkpoint import MIN_KEPT, Checkpoint, CheckpointLog, StorageC
 from paramserver.checkpoint.messages import StoragePath
 from paramserver.checkpoint.runs import checkpointer
 from paramserver.checkpoint.slices.files import FolderFiles
-from paramserver.errors import BadCheckpoint, StorageFailed
+from paramserver.errors import BadCheckpoint, StorageFailed, storage_error
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.training.driver.table_saver import TableSaver
 from tests.harness.cluster import recipe_of, train
@@ -38,7 +38,9 @@ async def checkpoint_once(output: Path) -> tuple[Path | None, str | None]:
 async def test_only_a_full_disk_lowers_the_number_of_checkpoints(
     tmp_path: Path, code: int, kept: int
 ) -> None:
-    failure = StorageFailed(f"cannot write: {os.strerror(code)}")
+    failure = storage_error(
+        f"cannot write a run called {os.strerror(errno.ENOSPC)}", OSError(code, "")
+    )
     with (
         mock.patch.object(FolderFiles, "write", side_effect=failure),
         mock.patch.object(CheckpointLog, "collect", return_value=None) as collect,

@@ -52,7 +52,6 @@ MIN_HASH_SPREAD = 2.0**61
 It is half of the range expected of 63-bit hashes. Times in nanoseconds would have to span 73 years.
 """
 
-_IDENTIFIER = "looks like an ID or a name"
 _MULTIPLIERS = frozenset({"k", "K", "M", "B", "mn", "bn", "Mio"})
 ID_NAME = re.compile(
     r"(?i:(^|[\W_])(id|uuid|guid|key|serial|zip|(zip|post|postal)[_ ]?code)_*$"
@@ -75,17 +74,14 @@ class InferredType:
         remark: A note for the user, worded to follow the column's name, such as "is empty in every
             row".
         declared: True if the column's stored type declares categories.
+        is_plain_identifier: True if the column is left out only because it looks like an ID or a name.
     """
 
     input: Input
     unusable: Unusable | None = None
     remark: str = ""
     declared: bool = False
-
-    @property
-    def is_plain_identifier(self) -> bool:
-        """True if this column is left out of training because it looks like an ID or a name."""
-        return self.remark.startswith(_IDENTIFIER)
+    is_plain_identifier: bool = False
 
 
 def infer_formats(
@@ -181,7 +177,9 @@ def infer_column(
             f"names files such as {quote(files[0])} that are not beside the data: the path of a "
             "decode_image step can say where they are"
         )
-        return replace(inferred, remark=remark) if inferred.unusable else inferred
+        if inferred.unusable:
+            return replace(inferred, remark=remark, is_plain_identifier=False)
+        return inferred
     if inputs.is_string(kind):
         return _infer_strings(name, array, spelling)
     if inputs.is_binary(kind):
@@ -249,7 +247,7 @@ def _infer_numbers(source: Input, array: pa.Array) -> InferredType:
         is_named = ID_NAME.search(source.name) and distinct > FEW_VALUES
         if is_named or _are_hashes(present, array.type):  # codes, whose order means nothing
             if _rarely_repeat(counts):
-                return InferredType(source, "identifier", _identifier_remark(distinct, len(values)))
+                return _plain_identifier(source, distinct, len(values))
             return InferredType(Input(name=source.name, kind="category"))
         if distinct == len(values) and high - low < 1.5 * distinct and 0 <= low <= FEW_VALUES:
             return InferredType(
@@ -266,8 +264,11 @@ def _are_hashes(integers: Doubles | Floats, stored: pa.DataType) -> bool:
     return bool(high - low > MIN_HASH_SPREAD)
 
 
-def _identifier_remark(distinct: int, rows: int) -> str:
-    return f"{_IDENTIFIER} ({distinct:,} distinct values in {pluralize(rows, 'row')})"
+def _plain_identifier(source: Input, distinct: int, rows: int) -> InferredType:
+    remark = (
+        f"looks like an ID or a name ({distinct:,} distinct values in {pluralize(rows, 'row')})"
+    )
+    return InferredType(source, "identifier", remark, is_plain_identifier=True)
 
 
 def _distinct_strings(array: pa.Array) -> tuple[pa.Array, Ints, pa.Array]:
@@ -298,7 +299,9 @@ def _infer_strings(name: str, array: pa.Array, spelling: InferredType | None) ->
     spelling = spelling or _infer_format(name, array)
     if spelling.input.kind == "number":
         inferred = _infer_numbers(spelling.input, array)
-        return replace(inferred, remark=spelling.remark or inferred.remark)
+        if spelling.remark:
+            return replace(inferred, remark=spelling.remark, is_plain_identifier=False)
+        return inferred
     distinct, counts, strings = _distinct_strings(array)
     category = Input(name=name, kind="category")
     if not len(strings) and len(distinct) <= 1 and counts.sum() in (0, len(array)):
@@ -312,7 +315,7 @@ def _infer_strings(name: str, array: pa.Array, spelling: InferredType | None) ->
     if may_be_text and _is_text(name, strings, unique=unique):
         return InferredType(Input(name=name, kind="text"))
     if unique:
-        return InferredType(category, "identifier", _identifier_remark(len(distinct), len(array)))
+        return _plain_identifier(category, len(distinct), len(array))
     return InferredType(category)
 
 

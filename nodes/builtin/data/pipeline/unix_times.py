@@ -69,7 +69,7 @@ def with_unix_times(inferred: InferredType, array: pa.Array) -> InferredType:
     if recent.all() or TIME_NAME.search(name):
         step = f'{{ type = "cast", columns = {json.dumps(name)}, to = "date" }}'
         remark = f"may hold {meaning}: to use their hour and weekday, add {step} to data.pipeline"
-        return replace(inferred, remark=remark)
+        return replace(inferred, remark=remark, is_plain_identifier=False)
     return inferred
 
 

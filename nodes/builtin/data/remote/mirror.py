@@ -17,7 +17,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
-from nodes.errors import DataError
+from nodes.errors import DataError, InvalidRow
 from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, Progress
 from paramserver.base import content_hash, replace_in_echo
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
@@ -73,7 +73,10 @@ class Mirror:
             with replace_in_echo(str(root), self._url.bucket):
                 yield root / self._url.key
         except DataError as error:
-            raise DataError(str(error).replace(str(root), self._url.bucket)) from None
+            text = error.text.replace(str(root), self._url.bucket)
+            problem = error.problem.replace(str(root), self._url.bucket)
+            kind = InvalidRow if isinstance(error, InvalidRow) else DataError
+            raise kind(text, problem=problem) from None
         finally:
             entry.release()
 

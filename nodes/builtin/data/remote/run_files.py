@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from nodes.builtin.data.remote.mirror import Mirror
+from nodes.errors import NoSuchObject
 from paramserver.checkpoint import Bucket, ObjectUrl
-from paramserver.errors import UserError
 
 
 @contextlib.contextmanager
@@ -16,10 +16,11 @@ def local_run_file(url: ObjectUrl) -> Iterator[Path]:
     """Yield a local copy of an object.
 
     Raises:
-        UserError: The object is missing, or access is denied.
+        NoSuchObject: The object is missing.
+        UserError: Access is denied.
         NotReady: The store is unreachable, or the disk is full.
     """
     if Bucket(url.bucket).head(url.key) is None:
-        raise UserError(f"{url}: no such object")
+        raise NoSuchObject(f"{url}: no such object")
     with Mirror(url).open() as path:
         yield path

@@ -23,7 +23,7 @@ from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
 from nodes.builtin.data.tabular.selection import describe_column
 from nodes.builtin.data.tabular.split_column import SplitColumn
-from nodes.errors import DataError
+from nodes.errors import DataError, InvalidRow
 from paramserver.base import Floats, echo, pluralize
 
 CHUNK_BYTES = 4 << 20
@@ -268,7 +268,7 @@ class RowReader:
                 problem = f"missing value in {describe_column(self._data, name)}"
                 if self._missing == "error" and not self._skip:
                     advice = 'fill it in, or train with data.missing = "impute" or "drop"'
-                    raise self._error(chunk, mask, f"{problem}: {advice}")
+                    raise DataError(f"{self._locate(chunk, mask)}: {problem}: {advice}")
                 chunk = self._leave_out(chunk, mask, "with missing values (data.missing)", problem)
         return chunk
 
@@ -276,7 +276,8 @@ class RowReader:
         """Leave out or reject the rows that lack a value which cannot be imputed, such as a label."""
         problem = f"missing {what} in {describe_column(self._data, name)}"
         if missing.any() and not (self._skip or self._missing == "drop"):
-            raise self._error(chunk, missing, f"{problem}: fill it in, or {SKIP_ADVICE}")
+            error = InvalidRow(f"{self._locate(chunk, missing)}: {problem}: fill it in")
+            raise error.with_advice(f", or {SKIP_ADVICE}")
         return self._leave_out(chunk, missing, f"without a {what}", problem)
 
     def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
@@ -295,11 +296,7 @@ class RowReader:
                     chunk = chunk.without(mask)
                     continue
                 if not self._skip:
-                    advice = f": fix it, or {SKIP_ADVICE}" if self._target is not None else ""
-                    if self._may_drop and error.column in self._features:
-                        option = drop_columns_option([*self._dropped, error.column])
-                        advice += f", or leave the column out with {option}"
-                    raise self._error(chunk, mask, f"{error}{advice}") from None
+                    raise self._cell_error(self._locate(chunk, mask), error) from None
                 chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
             except DataError as error:
                 raise DataError(f"{self._data.name}: {error}") from None
@@ -310,8 +307,18 @@ class RowReader:
             self._examples.setdefault(reason, (int(chunk.positions[mask.argmax()]), problem))
         return chunk.without(mask)
 
-    def _error(self, chunk: Chunk, mask: Mask, problem: str) -> DataError:
-        return DataError(f"{self._data.locate(int(chunk.positions[mask.argmax()]))}: {problem}")
+    def _cell_error(self, place: str, error: CellError) -> DataError:
+        advice = ""
+        if self._may_drop and error.column in self._features:
+            option = drop_columns_option([*self._dropped, error.column])
+            advice = f", or leave the column out with {option}"
+        if self._target is None:  # a prediction cannot skip a row
+            return DataError(f"{place}: {error}{advice}")
+        return InvalidRow(f"{place}: {error}: fix it").with_advice(f", or {SKIP_ADVICE}{advice}")
+
+    def _locate(self, chunk: Chunk, mask: Mask) -> str:
+        """Return the file and the line of the first row in ``mask``."""
+        return self._data.locate(int(chunk.positions[mask.argmax()]))
 
 
 def _find_missing(source: Input, batch: pa.RecordBatch) -> Mask:

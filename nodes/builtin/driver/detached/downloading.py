@@ -91,6 +91,7 @@ def read_result(state: RunState, directory: Path) -> Result:
     with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
         result = Result(**json.loads((directory / RESULT_FILE).read_bytes()))
     result.status, result.error = state.status, result.error or state.error
+    result.cause = state.cause
     result.output, result.exit_code = str(directory), state.exit_code
     if result.model_file:
         result.model_file = str(directory / MODEL_FILE)

@@ -13,7 +13,6 @@ from nodes.builtin.data.arrays.source import scale_rows
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.readers.tabular.nested import MAX_JSON_DEPTH
-from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE
 from nodes.builtin.data.tabular.model_inputs import load_pipeline, reading_as_trained
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
 from nodes.builtin.inference.trained import Predictions, TrainedModel
@@ -157,7 +156,7 @@ class Predictor:
             with suppress_echo():
                 outputs = self._trained.compute_outputs(data, self._forward, found)
         except UserError as error:  # a client cannot change the recipe
-            return DataError(str(error).removesuffix(f": fix it, or {SKIP_ADVICE}"))
+            return DataError(error.problem)
         counts.add(found)
         return self._format(self._trained.postprocess(outputs))
 

@@ -22,7 +22,7 @@ from nodes.builtin.data.readers.tabular.database import FETCH_ROWS
 from nodes.builtin.data.readers.tabular.decimal_commas import DecimalCommas
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions
 from nodes.builtin.data.readers.tabular.spool import Spool
-from nodes.errors import DataError
+from nodes.errors import DataError, InvalidRow
 from paramserver.base import echo, join_first, pluralize
 
 SKIP_ADVICE = 'set data.on_error = "skip" to skip such rows'
@@ -90,7 +90,7 @@ class ParsedRows:
         self._spool = Spool(options.scratch)
         self._parts: list[PartReader] = []
         self._starts: list[int] = []
-        self._bad_files: list[str] = []
+        self._bad_files: list[DataError] = []
         self._first_malformed = ""
         self.rows = self._malformed = 0
         self.is_complete = not selection.head or len(parts) == 1
@@ -100,7 +100,7 @@ class ParsedRows:
                     raise part
                 self._scan(part)
             except DataError as error:
-                self._bad_files.append(str(error))
+                self._bad_files.append(error.copy())
             except UnsupportedType as error:  # skipping a file would not help
                 raise DataError(*error.args) from None
 
@@ -122,8 +122,10 @@ class ParsedRows:
             DataError: Files are bad and `data.on_error` is "error", or no row is left.
         """
         if self._bad_files:
-            problems = join_first(self._bad_files, separator="; ")
+            problems = join_first([error.problem for error in self._bad_files], separator="; ")
             if not (self._skip and self.rows):
+                if any(isinstance(error, InvalidRow) for error in self._bad_files):
+                    raise InvalidRow(problems).with_advice(f", or {SKIP_ADVICE}")
                 raise DataError(problems)
             files = pluralize(len(self._bad_files), "file")
             echo(f"{self.name}: skipped what is unreadable in {files} (data.on_error): {problems}")
@@ -163,7 +165,7 @@ class ParsedRows:
 
     def _reject(self, message: str) -> None:
         if not self._skip:
-            raise DataError(f"{message}, or {SKIP_ADVICE}")
+            raise InvalidRow(message).with_advice(f", or {SKIP_ADVICE}")
         self._malformed += 1
         self._first_malformed = self._first_malformed or message
 

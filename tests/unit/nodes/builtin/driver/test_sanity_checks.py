@@ -114,7 +114,8 @@ def test_pretraining_divergence_suggests_a_lower_pretraining_rate() -> None:
             "learning_rate": 0.5,
             "pretraining": layer,
         }
-        return suggest_learning_rate(state, 2.3, pretrain)
+        key, lower = suggest_learning_rate(state, 2.3, pretrain)
+        return f"{key}={lower:.3g}"
 
     assert remedy("layer 2 of 2") == "pretrain.learning_rate=0.3"
     assert remedy(None, 1e9, 1e9) == "pretrain.learning_rate=0.3", "it began with exploded weights"

@@ -101,7 +101,7 @@ def epoch(number: int) -> dict[str, Any]:
 
 def test_run_is_logged_from_start_to_end() -> None:
     lines, clock = list[str](), FakeClock()
-    log = AttemptLog(lines.append, clock)
+    log = AttemptLog(lines.append, lines.append, clock)
 
     def read(document: Any) -> list[str]:
         lines.clear()
@@ -127,7 +127,7 @@ def test_run_is_logged_from_start_to_end() -> None:
 
 def test_run_that_ends_between_polls_logs_its_last_epoch() -> None:
     lines: list[str] = []
-    log = AttemptLog(lines.append, FakeClock())
+    log = AttemptLog(lines.append, lines.append, FakeClock())
     log.update(("digits-1", 1), run(epoch(1)))
     log.update(None, run(epoch(1), epoch(2), phase="finished", status="done"))
     assert lines[2:] == [
@@ -138,7 +138,7 @@ def test_run_that_ends_between_polls_logs_its_last_epoch() -> None:
 
 def test_peers_without_the_scheduler_log_start_and_end() -> None:
     lines: list[str] = []
-    log = AttemptLog(lines.append, FakeClock())
+    log = AttemptLog(lines.append, lines.append, FakeClock())
     for attempt in (("digits-1", 2), ("digits-1", 2), ("iris-2", 1)):
         log.update(attempt, {"run": attempt[0], "at": "shard-0"})
     log.update(None, None)
