@@ -153,6 +153,7 @@ if TYPE_CHECKING:
         redirect_echo,
         replace_in_echo,
         suppress_echo,
+        unused_name,
     )
 else:
     __getattr__ = lazy_exports(__name__)

@@ -6,7 +6,7 @@ import contextlib
 import difflib
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, TypeVar
@@ -24,6 +24,13 @@ def pluralize(number: int, noun: str, plural: str | None = None) -> str:
     Pass ``plural`` for nouns whose plural is not ``noun + "s"``.
     """
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
+
+
+def unused_name(name: str, taken: Container[str]) -> str:
+    """Return ``name``, with as many underscores appended as it takes not to be in ``taken``."""
+    while name in taken:
+        name += "_"
+    return name
 
 
 def join_first(items: Sequence[str], limit: int = 10, separator: str = ", ") -> str:

@@ -111,6 +111,14 @@ if TYPE_CHECKING:
         reject_credentials,
     )
     from paramserver.config.spec.clipping import clip_factor, global_norm
+    from paramserver.config.spec.metrics import (
+        MAX_METRIC_NAME_CHARS,
+        METRIC_LIMIT,
+        MetricLimit,
+        MetricName,
+        Sums,
+        encoded_size,
+    )
     from paramserver.config.spec.models import FrozenModel, format_spec_error
     from paramserver.config.spec.rates import (
         MAX_RATE,
@@ -151,7 +159,6 @@ if TYPE_CHECKING:
         MAX_EPOCHS,
         MAX_EXAMPLES,
         MAX_LOCAL_STEPS,
-        MAX_METRICS,
         MAX_STEPS_PER_CALL,
         MAX_WEIGHT,
         OVERFLOW_LOSS,
@@ -161,14 +168,12 @@ if TYPE_CHECKING:
         Count,
         DilocoSpec,
         EarlyStoppingSpec,
-        MetricName,
         Mode,
         Phase,
         PretrainedLayer,
         RunSpec,
         ScriptRunSpec,
         StoredRunSpec,
-        Sums,
         TableRunSpec,
         TaskKind,
         WorkerScope,

@@ -6,6 +6,7 @@ positions index the epoch's permutation, and ranges are half-open.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import field
 from typing import Annotated, Literal, NamedTuple
 
@@ -14,12 +15,13 @@ from pydantic import Field, SkipValidation
 from paramserver.base import PeerId
 from paramserver.config import (
     MAX_EXAMPLES,
-    MAX_METRICS,
     MAX_WEIGHT,
+    METRIC_LIMIT,
     MetricName,
     RateValue,
     Sums,
     Window,
+    encoded_size,
 )
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.run_document import RunDocument, Validation
@@ -337,7 +339,12 @@ class ReplicaPlan(NamedTuple):
 
 MAX_RECORDS = 512
 """The most records in one report."""
-Metric = Annotated[float, Field(ge=-1e200, le=1e200)]
+MAX_RECORDS_BYTES = 96 << 10
+"""The most bytes that the records of one report may have; see `ScriptRecord.size`."""
+MIN_EVENT_BYTES = MAX_RECORDS_BYTES // 32
+"""An epoch or a validation counts as at least this large, which also limits their number."""
+MAX_NAMED_METRICS = 5
+"""The most metrics that one warning names."""
 Activity = Literal["script", "computing", "waiting", "ending"]
 """What a script is doing: its own code, a microbatch, or waiting in a collective or at its end."""
 Rejection = Literal["deferred", "turned_away"]
@@ -353,14 +360,31 @@ class ScriptRecord(NamedTuple):
 
     Its `kind` is "step" for a finished step, "epoch" for the end of `epoch`, "validation" for logged
     metrics, or "saved" for a checkpoint, for which the scheduler must capture its own state.
+    `omitted` has the first names, quoted, of the metrics that exceed `METRIC_LIMIT`.
     """
 
     kind: Literal["step", "epoch", "validation", "saved"]
     step: Increment
     epoch: Increment = 0
     examples: Increment = 0
-    metrics: Annotated[dict[MetricName, Metric], Field(max_length=MAX_METRICS)] = {}  # noqa: RUF012
+    metrics: Annotated[dict[MetricName, float], Field(max_length=METRIC_LIMIT.metrics)] = {}  # noqa: RUF012
     learning_rate: RateValue | None = None
+    omitted: Annotated[list[MetricName], Field(max_length=MAX_NAMED_METRICS)] = []  # noqa: RUF012
+
+    def with_metrics(self, metrics: Mapping[str, float]) -> ScriptRecord:
+        """Return a copy with as many of ``metrics`` as fit, in their order but with the loss first."""
+        names = sorted(metrics, key=lambda name: name != "loss")
+        kept = {name: float(metrics[name]) for name in METRIC_LIMIT.select(names)}
+        omitted = [name for name in names if name not in kept][:MAX_NAMED_METRICS]
+        return self._replace(metrics=kept, omitted=[f"{name!r:.200}" for name in omitted])
+
+    @property
+    def size(self) -> int:
+        """The bytes that this record counts toward `MAX_RECORDS_BYTES`."""
+        size = encoded_size([*self.metrics, *self.omitted])
+        if self.kind in ("epoch", "validation"):
+            return max(size, MIN_EVENT_BYTES)
+        return size
 
 
 class ReplicaProgress(NamedTuple):

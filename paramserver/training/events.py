@@ -6,10 +6,11 @@ most recent entries. `EventStream` follows them with a cursor and passes the new
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Literal, TypedDict
 
-from paramserver.scheduler import EpochEnd, JournalEvent, RunDocument, ValidationEnd
+from paramserver.base import unused_name
+from paramserver.scheduler import EpochEnd, JournalEvent, RunDocument
 from paramserver.training.result import Result
 
 
@@ -78,17 +79,19 @@ class EventStream:
             sink(event)
 
 
-def with_validation(epoch: EpochEnd, validation: ValidationEnd) -> EpochEnd:
-    """Return `epoch` with the metrics of `validation` added under the prefix ``val_``.
+def with_validation(epoch: EpochEnd, validation: Mapping[str, float]) -> EpochEnd:
+    """Return `epoch` with the metrics of its `validation` added under the prefix ``val_``.
 
-    A validation of another epoch is ignored, and so are all but the first of this epoch (a solver
-    validates after every minibatch).
+    A script may have added that prefix itself. If two metrics would then get one name, as ``f1`` and
+    ``val_f1`` would, the one that does not have it yet gets the prefix ``validation/`` instead.
     """
-    if validation["epoch"] != epoch["epoch"] or "val_loss" in epoch["metrics"]:
-        return epoch
-    metrics = validation["metrics"].items()  # a script may have added the prefix itself
-    added = {f"val_{name.removeprefix('val_')}": value for name, value in metrics}
-    return {**epoch, "metrics": epoch["metrics"] | added}
+    metrics = dict(epoch["metrics"])
+    for name, value in validation.items():
+        label = f"val_{name.removeprefix('val_')}"
+        if label in metrics or (label != name and label in validation):
+            label = unused_name(f"validation/{name}", metrics)
+        metrics[label] = value
+    return {**epoch, "metrics": metrics}
 
 
 EVENTS_FILE = "events.jsonl"

@@ -110,7 +110,7 @@ class StepResult:
         examples: Number of examples in the minibatches.
         sums: Metrics summed over the examples, by name: "loss" and whatever else the task
             measures, such as "accuracy" (the number of correct predictions). Runs report each sum
-            divided by the summed ``weight``. `paramserver.config.spec.run.Sums` has the limits.
+            divided by the summed ``weight``. `paramserver.config.spec.metrics.Sums` has the limits.
         finite: False if the loss, or the update to be pushed, contains NaN or infinity. The worker
             also checks the update, unless it comes from a `CheckedCompute`.
         measured: Task-defined statistics of test examples, passed to the driver unchanged.

@@ -9,11 +9,12 @@ from dataclasses import dataclass, field
 
 from nodes.frameworks.group import StepSummary
 from nodes.frameworks.loop.backend import AdapterOptions, Backend
+from nodes.frameworks.loop.metrics import LoggedMetrics
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.loop.splitting import Splitter
 from nodes.frameworks.loop.sums import Gradients, Microbatch
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import Diverged, UserError
 
 
 @dataclass(eq=False)
@@ -33,6 +34,7 @@ class StepContext:
         in_microbatches: True from the start of a loop over microbatches until it has run to its end.
         passes: The number of such loops that have ended in this step.
         microbatch: The microbatch that the script is computing, if any.
+        logged: The metrics of this step, or until it has any, those since the last step.
     """
 
     script: Script
@@ -44,6 +46,7 @@ class StepContext:
     in_microbatches: bool = field(default=False, init=False)
     passes: int = field(default=0, init=False)
     microbatch: Microbatch | None = field(default=None, init=False)
+    logged: LoggedMetrics = field(default_factory=LoggedMetrics, init=False)
     _summary: StepSummary | None = field(default=None, init=False)
 
     @property
@@ -68,6 +71,8 @@ class StepContext:
     def end_step(self) -> StepSummary | None:
         """Leave a step, and return its summary unless it has computed nothing or was cut short."""
         summary = self._summary
+        if summary is not None:
+            summary = summary._replace(metrics=self.logged.pop())
         self._summary = None
         self.in_step = False
         self.backend.end_step()
@@ -78,15 +83,15 @@ class StepContext:
 
     def report(self, metrics: dict[str, float]) -> None:
         """Add metrics to the step's summary. Without one, report them as a validation's results."""
-        if self._summary is not None:
-            self._summary = self._summary._replace(metrics={**self._summary.metrics, **metrics})
-        else:
+        if not self.script.is_catching_up:  # or skipped steps would make validations look repeated
+            self.logged.add(metrics)
+        if self._summary is None:
             self.script.group.report_metrics(metrics)
 
     def check_finite(self) -> None:
-        """Raise `ParamserverError` if a trained parameter has NaN or infinity."""
+        """Raise `Diverged` if a trained parameter has NaN or infinity."""
         for name in self.backend.diverged():
-            raise ParamserverError(
+            raise Diverged(
                 f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
                 "learning rate, or pass weight= if a microbatch can have nothing to average"
             )
@@ -103,16 +108,14 @@ class StepContext:
     def end_microbatches(self, size: int, means: Mapping[str, float]) -> None:
         """End a loop over ``size`` examples, and record the ``means`` of its loss and metrics."""
         script = self.script
-        metrics = dict(means)
         self.in_microbatches = False
         self.passes += 1
         if self._summary is None:
+            self.logged.pop()  # `report` has passed these on as a validation
             self._summary = StepSummary(
-                script.progress.steps, size, metrics, self.backend.learning_rate()
+                script.progress.steps, size, {}, self.backend.learning_rate()
             )
-        else:
-            metrics[f"loss_{self.passes}"] = metrics.pop("loss")
-            self.report(metrics)
+        self.logged.add_pass(self.passes, means)
         if not math.isfinite(means["loss"]):
             self.check_finite()
         # The main worker alone may have drawn random numbers before the loop.

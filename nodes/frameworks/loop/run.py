@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -146,22 +147,25 @@ class Run:
         """The index of the current step, counted from 0 since ``prepare``."""
         return self._context.step
 
-    def log(self, *, weight: Any = None, **metrics: Any) -> None:
+    def log(self, /, *, weight: Any = None, **metrics: Any) -> None:
         """Report scalar metrics to the progress output, the status page and the trackers.
 
         In the loop over microbatches, pass means over the microbatch. `Batch.metrics` then has their
-        means over the step. Elsewhere in a step, the values count for that step. Outside a step, they
-        count as the results of a validation.
+        means over the step. After that loop, the values count for the step. Anywhere else, they count
+        as the results of a validation.
 
         Args:
             weight: In the loop over microbatches, the number of terms in these means, such as tokens.
                 The default is the number of examples, whatever the weight of the loss is.
-            **metrics: The values by name.
+            **metrics: The values by name. Pass any other text as in ``**{"accuracy@1": value}``.
         """
         microbatch = self._context.microbatch
         if microbatch is not None and "loss" in metrics:
             raise UserError('run.log(): the run reports "loss" itself; choose another name')
-        if microbatch is not None:
+        if microbatch is not None and metrics:
+            self._context.logged.warn_of_repeats(
+                name for name in metrics if name in microbatch.metrics
+            )
             weight = microbatch.examples if weight is None else weight
             microbatch.metrics |= {name: (value, weight) for name, value in metrics.items()}
             return
@@ -509,7 +513,13 @@ class Run:
         summary = self._context.end_step()
         if summary is not None:
             progress.steps += 1
-            add_metrics(progress.epoch_sums, dict(summary.metrics), summary.examples)
+            # The run warns of a value that is not finite. It must not cost the epoch its other values.
+            counted = {
+                name: value
+                for name, value in summary.metrics.items()
+                if name == "loss" or math.isfinite(value)
+            }
+            add_metrics(progress.epoch_sums, counted, summary.examples)
             self._script.group.report_step(
                 summary._replace(local=self._rounds.pop_work()) if self._rounds else summary
             )

@@ -6,6 +6,7 @@ slices, schedules and order of sums. The optimizers themselves run in `paramserv
     table        a table and its optimizer; start reading here
     rows         sparse tables, the keys of their ids, and blocks of rows
     run          a training run and its phases
+    metrics      the names of metrics, and how many a run reports
     rates        learning rate and momentum schedules
     shapes       the shapes of the arrays in a dense table
     slicing      how a table is divided into slices

@@ -14,9 +14,10 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Literal, NamedTuple, Self
 
-from pydantic import AfterValidator, Discriminator, Field, Tag, model_validator
+from pydantic import Discriminator, Field, Tag, model_validator
 
 from paramserver.base import HEARTBEATS_PER_TIMEOUT, MIN_TIMEOUT
+from paramserver.config.spec.metrics import MetricName
 from paramserver.config.spec.models import FrozenModel
 from paramserver.config.spec.rates import MAX_SAFE_INTEGER
 from paramserver.config.spec.table import (
@@ -74,24 +75,8 @@ class WorkerScope(NamedTuple):
 
 MAX_WEIGHT = 1e30
 """The largest weight, such as a number of tokens, that a microbatch may have in a weighted mean."""
-MAX_METRICS = 16
-MetricName = Annotated[str, Field(max_length=40, pattern=r"^[A-Za-z][A-Za-z0-9_./-]*$")]
 METRIC_MODES = {"loss": "min", "accuracy": "max"}
 """The metrics for which early stopping knows whether lower or higher values are better."""
-
-
-def _require_loss(sums: Mapping[str, float]) -> Mapping[str, float]:
-    if "loss" not in sums:
-        raise ValueError('the metrics must include "loss"')
-    return sums
-
-
-Sums = Annotated[
-    dict[MetricName, float], Field(max_length=MAX_METRICS), AfterValidator(_require_loss)
-]
-"""Metrics summed over examples, by name. There is always "loss", and there may be 15 others. A name has
-at most 40 characters.
-"""
 
 
 class EarlyStoppingSpec(FrozenModel):

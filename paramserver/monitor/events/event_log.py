@@ -23,10 +23,20 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.base import Clock, echo, encode_json
+from paramserver.scheduler import RunDocument
 from paramserver.training import Event
 
 PROGRESS_INTERVAL = 1.0
 """Minimum seconds between two ``progress`` lines."""
+METRICS_PER_INTERVAL = 32
+
+
+def progress_interval(run: RunDocument) -> float:
+    """Return the least seconds between two records of a run's progress.
+
+    The interval grows with the number of metrics, or a thousand would take gigabytes a day.
+    """
+    return PROGRESS_INTERVAL * max(len(run["metrics"]) / METRICS_PER_INTERVAL, 1)
 
 
 class EventLog:
@@ -76,7 +86,8 @@ class EventLog:
                 age = run["elapsed"] - entry.get("elapsed", 0.0)
                 self._write(entry, min(max(now - age, self._last_time), now))
             self._pending.clear()
-            recent = 0 <= now - self._progress_time < PROGRESS_INTERVAL  # the clock may jump back
+            # The clock may jump back.
+            recent = 0 <= now - self._progress_time < progress_interval(run)
             if run["phase"] == "train" and run["steps"] != self._progress_step and not recent:
                 self._progress_time, self._progress_step = now, run["steps"]
                 self._write({"kind": "progress"}, now)

@@ -11,6 +11,7 @@ from paramserver.base import Clock, pluralize
 from paramserver.scheduler import EpochEnd, RunDocument, TimeDocument
 from paramserver.training import Event, with_validation
 
+MAX_SHOWN_METRICS = 32
 LINE_WIDTH = 80
 """Optional fields are omitted from a line that would be wider than this many columns."""
 
@@ -56,6 +57,7 @@ class EventLines:
         self._interval = interval
         self._clock = clock
         self._pending: list[EpochEnd] = []
+        self._unvalidated: int | None = None  # the latest epoch, until its first validation
         self._written_at: float | None = None
         self._preparing: set[str] = set()
 
@@ -65,8 +67,10 @@ class EventLines:
         match event["kind"]:
             case "epoch":
                 pending.append(event)
-            case "validation":
-                pending[-1:] = [with_validation(epoch, event) for epoch in pending[-1:]]
+                self._unvalidated = event["epoch"]
+            case "validation" if event["epoch"] == self._unvalidated:
+                self._unvalidated = None
+                pending[-1:] = [with_validation(epoch, event["metrics"]) for epoch in pending[-1:]]
             case "preparing":
                 self._preparing.add(event["worker"])
                 self._write(event["message"])
@@ -82,9 +86,7 @@ class EventLines:
                 self._write(event["message"])
             case "progress" if pending:
                 validating = event["run"]["phase"] == "validate"
-                self._write_epochs(
-                    keep=int(validating and "val_loss" not in pending[-1]["metrics"])
-                )
+                self._write_epochs(keep=int(validating and self._unvalidated is not None))
             case "phase" | "end":
                 self.flush()
 
@@ -157,9 +159,24 @@ def format_epoch(run: RunDocument) -> str:
 
 
 def format_metrics(source: RunDocument | EpochEnd) -> list[str]:
-    """Return each training metric of a run or an epoch as "name value", the loss first."""
+    """Return up to `MAX_SHOWN_METRICS` metrics of a run or an epoch as "name value", the loss first."""
     labels = {"loss": "reconstruction error"} if source["pretraining"] is not None else {}
-    return [f"{labels.get(name, name)} {value:.4f}" for name, value in source["metrics"].items()]
+    metrics = source["metrics"]
+    # Short names are preferred, such as "val_accuracy" to the accuracy of each class.
+    shown = set(sorted(metrics, key=lambda name: (name != "loss", len(name)))[:MAX_SHOWN_METRICS])
+    fields = [
+        format_metric(labels.get(name, name), value)
+        for name, value in metrics.items()
+        if name in shown
+    ]
+    if len(metrics) > len(fields):
+        fields.append(f"and {len(metrics) - len(fields):,} more")
+    return fields
+
+
+def format_metric(name: str, value: float) -> str:
+    """Return "name value" on one line. A name with a control character is quoted."""
+    return f"{name if name.isprintable() else repr(name)} {value:.4f}"
 
 
 def format_epoch_end(end: EpochEnd) -> str:

@@ -21,6 +21,7 @@ from paramserver.monitor.events.progress import (
     ProgressDisplay,
     format_activity,
     format_epoch,
+    format_metric,
     format_metrics,
     format_workers,
     in_foreground,
@@ -234,7 +235,7 @@ class _Content:
         staleness = Text(f"staleness {run['staleness']['mean']:.1f}")
         fields = [
             *map(Text, format_metrics(run)),
-            *(Text(f"validation {name} {value:.4f}") for name, value in first),
+            *(Text(f"validation {format_metric(name, value)}") for name, value in first),
             Text(f"{format_rate(run['samples_per_second'])} examples/s"),
             *([staleness] if run["consistency"] != "bsp" else []),
             _workers_text(run),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from paramserver.monitor.events.event_log import PROGRESS_INTERVAL
+from paramserver.monitor.events.event_log import progress_interval
 from paramserver.training import Event
 
 
@@ -50,7 +50,8 @@ class Curves:
             return Points(event["result"].steps, now, _named("test", tested))
         if event["kind"] == "progress":
             run = event["run"]
-            recent = 0 <= now - self._progress_time < PROGRESS_INTERVAL  # the clock may jump back
+            # The clock may jump back.
+            recent = 0 <= now - self._progress_time < progress_interval(run)
             moved = run["steps"] != self._progress_step
             if run["phase"] == "train" and run["metrics"] and moved and not recent:
                 self._progress_step, self._progress_time = run["steps"], now

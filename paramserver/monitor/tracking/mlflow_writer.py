@@ -5,9 +5,13 @@ from __future__ import annotations
 import json
 import logging
 import os
+import posixpath
+import re
 import threading
 from collections.abc import Mapping, Sequence
 from typing import Any
+
+import xxhash
 
 from paramserver.base import import_optional
 from paramserver.errors import ConfigurationError
@@ -18,6 +22,7 @@ RUN_TAG = "paramserver.run"
 STATUSES = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 MAX_VALUE_CHARS = 5000
 """Within MLflow's limits for a parameter and for a tag."""
+MAX_KEY_CHARS = 250
 QUIET = {
     "MLFLOW_LOGGING_LEVEL": "ERROR",
     "MLFLOW_DISABLE_AGENT_HINT": "true",
@@ -31,6 +36,19 @@ def _is_from_another_thread(_: logging.LogRecord) -> bool:
     This logging filter suppresses the warning that urllib3 logs for every retried request.
     """
     return threading.current_thread().name != MlflowWriter.name
+
+
+def metric_key(name: str) -> str:
+    """Return a curve's name in a form that MLflow accepts, because one invalid name fails a batch.
+
+    A name that has to change ends with a hash of the original, so that ``top@1`` stays apart from
+    ``top#1``, also after a resume.
+    """
+    key = posixpath.normpath(re.sub(r"[^/\w.\- ]|\.(?=\.)", "_", name))
+    if key == name and len(key) <= MAX_KEY_CHARS:
+        return name
+    suffix = f"-{xxhash.xxh32_hexdigest(name.encode())}"
+    return key[: MAX_KEY_CHARS - len(suffix)] + suffix
 
 
 class MlflowWriter:
@@ -76,7 +94,9 @@ class MlflowWriter:
         """Log points as metrics; see `Writer.write`."""
         client, run = self._open()
         metrics = [
-            self._mlflow.entities.Metric(name, float(value), int(points.time * 1000), points.step)
+            self._mlflow.entities.Metric(
+                metric_key(name), float(value), int(points.time * 1000), points.step
+            )
             for points in batch
             for name, value in points.values.items()
         ]

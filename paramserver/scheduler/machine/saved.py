@@ -17,6 +17,7 @@ from paramserver.scheduler.state.records import (
     Curve,
     CurvePoint,
     MetricSums,
+    MetricWeights,
     NamedMetrics,
 )
 from paramserver.scheduler.state.statistics import Totals
@@ -29,15 +30,16 @@ class SavedSums:
     examples: Count
     by_name: NamedMetrics = field(default_factory=dict)
     weight: Annotated[float, Field(ge=0)] | None = None
+    weights: MetricWeights = field(default_factory=dict)
 
     @classmethod
     def of(cls, sums: MetricSums) -> Self:
         """Return the stored form of ``sums``."""
-        return cls(sums.examples, sums.by_name, sums.weight)
+        return cls(sums.examples, sums.by_name, sums.weight, sums.weights)
 
     def restore(self) -> MetricSums:
         """Return sums that the scheduler can add to."""
-        return MetricSums(examples=self.examples, by_name=dict(self.by_name), weight=self.weight)
+        return MetricSums(self.examples, dict(self.by_name), self.weight, dict(self.weights))
 
 
 @dataclass(frozen=True)
@@ -69,7 +71,8 @@ class SavedCurve:
         points = [
             CurvePoint(one.examples, one.learning_rate, one.sums.restore()) for one in self.points
         ]
-        return Curve(points=points, every=self.every, in_last=self.in_last)
+        names = {"loss"}.union(*(point.sums.by_name for point in points))
+        return Curve(points=points, every=self.every, in_last=self.in_last, names=names)
 
 
 @dataclass(kw_only=True)

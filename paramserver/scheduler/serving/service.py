@@ -139,6 +139,7 @@ class SchedulerService:
         self._snapshots = Notifier()
         self._directives = Notifier()
         self._directed_epochs: int | None = 0  # in the last directive; None for a silent driver
+        self._directed_seq = 0  # of the newest event in the last directive
         self._directed_news = 0, 0  # the result of `_news` for the last directive
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
         self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
@@ -423,7 +424,8 @@ class SchedulerService:
         report = request.message
         self._check_worker(request)
         peer = PeerId(report.worker, report.incarnation)
-        if report.microbatches and self._driver_lags():
+        has_results = report.microbatches or (report.replica and report.replica.records)
+        if has_results and self._driver_lags():
             await self._wait_for_driver()
         if report.evaluated and request.body:
             self.handle(EvalStatsReceived(report.evaluated[0].assignment, bytes(request.body)))
@@ -486,6 +488,7 @@ class SchedulerService:
         await self._status_changes.until(has_changed, self._max_wait - delay)
         directive = build_directive(self.run, self._replicated.time(self._now()))
         self._directed_epochs = self.run.statistics.epochs_done
+        self._directed_seq = self.run.journal.last_seq
         self._directed_news = self._news()
         self._directives.notify()
         response = await self._once_committed(directive)
@@ -511,9 +514,12 @@ class SchedulerService:
         return self.run.checkpoints.requested, notices[-1]["seq"] if notices else 0
 
     def _driver_lags(self) -> bool:
-        """Return True if the next report could displace epochs that the driver has not seen."""
-        seen, done = self._directed_epochs, self.run.statistics.epochs_done
-        return seen is not None and done - seen + MAX_OPEN_EPOCHS >= MAX_EVENTS
+        """Return True if the next report could displace events that the driver has not seen."""
+        if self._directed_epochs is None:
+            return False
+        unseen = self.run.statistics.epochs_done - self._directed_epochs
+        has_room = self.run.journal.has_room_for_report(self._directed_seq)
+        return unseen + MAX_OPEN_EPOCHS >= MAX_EVENTS or not has_room
 
     async def _wait_for_driver(self) -> None:
         """Hold a report until the driver has caught up. A silent driver is waited for only once."""

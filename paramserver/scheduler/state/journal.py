@@ -6,6 +6,7 @@ failover. It is not saved in checkpoints: each attempt starts a new journal.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -14,7 +15,9 @@ from typing import Annotated, TypeVar
 
 from pydantic import AfterValidator
 
-from paramserver.config import Phase
+from paramserver.base import join_first
+from paramserver.config import MAX_METRIC_NAME_CHARS, METRIC_LIMIT, Phase, encoded_size
+from paramserver.scheduler.messages import MAX_NAMED_METRICS, MAX_RECORDS_BYTES, MIN_EVENT_BYTES
 from paramserver.scheduler.run_document import (
     CheckpointEvent,
     EpochEnd,
@@ -26,11 +29,19 @@ from paramserver.scheduler.run_document import (
     VersionEvent,
     WorkerEventKind,
 )
+from paramserver.scheduler.state.records import MetricSums
 
 T = TypeVar("T")
 
 MAX_EVENTS = 64
 """Events retained in each of the journal's queues."""
+MAX_EVENTS_BYTES = 2 * MAX_RECORDS_BYTES
+"""The most bytes of metrics in the retained epochs, and again in the retained validations.
+
+The scheduler holds back a script's report while its driver has yet to see more than half of this. A
+report has at most the other half, so it displaces only events that the driver has seen.
+"""
+MAX_METRIC_WARNINGS = 16
 
 WORKER_MESSAGES = {
     "preparing": "is preparing",
@@ -48,6 +59,17 @@ def _bounded(events: Iterable[T] = ()) -> deque[T]:
     return deque(events, MAX_EVENTS)
 
 
+def _size(event: EpochEnd | ValidationEnd) -> int:
+    return max(encoded_size(event["metrics"]), MIN_EVENT_BYTES)
+
+
+def _trim(events: deque[EpochEnd] | deque[ValidationEnd]) -> None:
+    """Drop the oldest `events` until the others are within `MAX_EVENTS_BYTES`."""
+    size = sum(map(_size, events))
+    while size > MAX_EVENTS_BYTES:
+        size -= _size(events.popleft())
+
+
 Recent = Annotated[deque[T], AfterValidator(_bounded)]
 
 
@@ -61,6 +83,7 @@ class Journal:
     Attributes:
         started: Start time of the attempt, in seconds.
         last_seq: Sequence number of the latest event.
+        warned_metrics: The quoted names of the metrics in each warning so far.
     """
 
     started: float
@@ -69,6 +92,7 @@ class Journal:
     validations: Recent[ValidationEnd] = field(default_factory=_bounded)
     checkpoints: Recent[CheckpointEvent | VersionEvent] = field(default_factory=_bounded)
     notices: Recent[Notice] = field(default_factory=_bounded)
+    warned_metrics: list[set[str]] = field(default_factory=list)
 
     def stamp(self, now: float) -> JournalEntry:
         """Return the sequence number and elapsed time for a new event, which the caller then stores."""
@@ -90,6 +114,11 @@ class Journal:
             {**self.stamp(now), "kind": "phase", "message": message, "phase": phase.value}
         )
 
+    def record_epoch(self, epoch: EpochEnd) -> None:
+        """Record the end of an epoch, which has a `stamp`."""
+        self.epochs.append(epoch)
+        _trim(self.epochs)
+
     def record_validation(
         self, epoch: int, step: int, metrics: Metrics, now: float, *, best: bool
     ) -> None:
@@ -104,6 +133,45 @@ class Journal:
                 "best": best,
             }
         )
+        _trim(self.validations)
+
+    def has_room_for_report(self, seen: int) -> bool:
+        """Return True if a script's next report cannot displace an event after the number `seen`."""
+        epochs = sum(_size(one) for one in self.epochs if one["seq"] > seen)
+        validations = sum(_size(one) for one in self.validations if one["seq"] > seen)
+        return max(epochs, validations) + MAX_RECORDS_BYTES <= MAX_EVENTS_BYTES
+
+    def warn_of_omissions(self, sums: MetricSums, now: float) -> None:
+        """Warn of the metrics that were added to `sums`, but are missing from its means."""
+        names = [name for name, total in sums.by_name.items() if not math.isfinite(total)]
+        self.warn_of_non_finite([name for name in names if name != "loss"], now)
+        if sums.omitted is not None:
+            self.warn_of_excess([f"{sums.omitted!r:.200}"], now)
+
+    def warn_of_non_finite(self, names: Iterable[str], now: float) -> None:
+        """Warn, once for each name, that a value of these metrics is left out for not being finite."""
+        quoted = [f"{name!r:.200}" for name in names]
+        self._warn_once("NaN and infinite values are left out of the run's metrics", quoted, now)
+
+    def warn_of_excess(self, quoted: Iterable[str], now: float) -> None:
+        """Warn, once for each of the `quoted` names, that these metrics exceed `METRIC_LIMIT`."""
+        problem = (
+            f"a run reports up to {METRIC_LIMIT.metrics:,} metrics at a time, with "
+            f"{METRIC_LIMIT.name_bytes >> 10} KiB of names that have 1 to {MAX_METRIC_NAME_CHARS:,} "
+            "characters each, and leaves out the others, such as"
+        )
+        self._warn_once(problem, quoted, now)
+
+    def _warn_once(self, problem: str, quoted: Iterable[str], now: float) -> None:
+        warned = self.warned_metrics
+        new = [name for name in quoted if not any(name in names for names in warned)]
+        if not new or len(warned) == MAX_METRIC_WARNINGS:
+            return
+        warned.append(set(new))
+        message = f"warning: {problem}: {join_first(new, MAX_NAMED_METRICS)}"
+        if len(warned) == MAX_METRIC_WARNINGS:
+            message += "; there will be no further warnings about metrics"
+        self.record_hint(message, now)
 
     def record_checkpoint(self, path: str | None, error: str | None, now: float) -> None:
         """Record that a checkpoint was written to directory `path`, or failed with `error`."""

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from pydantic import Field, PlainSerializer
+from pydantic import Field, PlainSerializer, PositiveInt
 from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span
-from paramserver.config import MAX_METRICS, MetricName
+from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.state.serialization import Peer
@@ -25,10 +26,11 @@ def _finite(metrics: Metrics) -> Metrics:
 
 NamedMetrics = Annotated[
     dict[MetricName, float],
-    Field(max_length=MAX_METRICS),
+    Field(max_length=METRIC_LIMIT.metrics),
     PlainSerializer(lambda metrics, info: _finite(metrics) if info.context else metrics, Metrics),
 ]
 """Values by metric name. Checkpoints omit non-finite values, which standard JSON cannot store."""
+MetricWeights = Annotated[dict[MetricName, PositiveInt], Field(max_length=METRIC_LIMIT.metrics)]
 
 
 @dataclass(slots=True)
@@ -39,11 +41,27 @@ class MetricSums:
         examples: Number of examples that the sums cover.
         by_name: Sum of each metric. A result that lacks a name contributes 0 to its sum.
         weight: What the sums are divided by; None means `examples`.
+        weights: The divisors of the metrics that have their own; see `of_means`.
+        omitted: The last metric for which `add` had no room, if there was one.
     """
 
     examples: Count = 0
     by_name: NamedMetrics = field(default_factory=dict)
     weight: Annotated[float, Field(ge=0)] | None = None
+    weights: MetricWeights = field(default_factory=dict)
+    omitted: str | None = None
+
+    @classmethod
+    def of_means(cls, means: Metrics, examples: int) -> MetricSums:
+        """Return the sums of metrics that are `means` over `examples` examples.
+
+        Each metric gets its own divisor, because a script need not log it in every step. An accuracy of
+        0.9 that is logged in every tenth step has the mean 0.9, not 0.09.
+        """
+        if not examples:
+            return cls()
+        sums = {name: mean * examples for name, mean in means.items()}
+        return cls(examples, sums, weights=dict.fromkeys(means, examples))
 
     @property
     def divisor(self) -> float:
@@ -51,10 +69,7 @@ class MetricSums:
         return self.examples if self.weight is None else self.weight
 
     def add(self, *results: MetricSums) -> None:
-        """Add the metrics of `results` to these sums, in the given order.
-
-        Once there are `MAX_METRICS` metrics, those with new names are ignored.
-        """
+        """Add the metrics of `results` to these sums, in the given order."""
         totals = self.by_name
         for result in results:
             if self.weight is not None or result.weight is not None:
@@ -63,8 +78,29 @@ class MetricSums:
             for name, value in result.by_name.items():
                 if name in totals:
                     totals[name] += value
-                elif len(totals) < MAX_METRICS:
+                elif len(totals) < METRIC_LIMIT.metrics:
                     totals[name] = value
+                else:
+                    self.omitted = name
+            for name, weight in result.weights.items():
+                self.weights[name] = self.weights.get(name, 0) + weight
+
+    def has_room_for(self, result: MetricSums) -> bool:
+        """Return True if these sums would stay within `METRIC_LIMIT` with `result` added."""
+        if result.by_name.keys() <= self.by_name.keys():
+            return True
+        names = self.by_name | result.by_name
+        return len(METRIC_LIMIT.select(names)) == len(names)
+
+    def only(self, names: Container[str]) -> MetricSums:
+        """Return a copy that has only the metrics with these `names`."""
+        sums = {name: total for name, total in self.by_name.items() if name in names}
+        weights = {name: self.weights[name] for name in sums if name in self.weights}
+        return MetricSums(self.examples, sums, self.weight, weights)
+
+    def mean(self, name: str) -> float:
+        """Return the mean of one of the metrics. The divisor must not be 0."""
+        return self.by_name[name] / self.weights.get(name, self.divisor)
 
     @property
     def loss(self) -> float:
@@ -74,12 +110,12 @@ class MetricSums:
     @property
     def mean_loss(self) -> float | None:
         """Loss per unit of weight, or None if the weight is 0 or a script has reported no loss."""
-        return self.loss / self.divisor if self.divisor and "loss" in self.by_name else None
+        return self.mean("loss") if self.divisor and "loss" in self.by_name else None
 
     def means(self) -> Metrics:
         """Return the mean loss and the means of other finite metrics; empty if the weight is 0."""
         totals = _finite(self.by_name) if self.divisor else {}
-        return {name: total / self.divisor for name, total in totals.items()}
+        return {name: self.mean(name) for name in totals}
 
 
 class BoundedValidation(TypedDict):
@@ -91,6 +127,8 @@ class BoundedValidation(TypedDict):
 
 
 MAX_POINTS = 128
+CURVE_LIMIT = MetricLimit(metrics=32, name_bytes=768)
+"""The metrics that a curve keeps. Every status and every checkpoint holds all points of each."""
 
 
 @dataclass(slots=True)
@@ -115,11 +153,14 @@ class Curve:
         points: The points, oldest first.
         every: Number of results per point.
         in_last: Number of results in the last point so far.
+        names: The metrics that the points may have, within `CURVE_LIMIT`. For the others, the status
+            has only the latest values and the events.
     """
 
     points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = field(default_factory=list)
     every: Annotated[Count, Field(gt=0)] = 1
     in_last: Count = 0
+    names: set[str] = field(default_factory=lambda: {"loss"})
 
     @property
     def room(self) -> int:
@@ -138,6 +179,11 @@ class Curve:
             self.in_last = 0
         last = self.points[-1]
         last.examples, last.learning_rate = examples, learning_rate
+        if not result.by_name.keys() <= self.names:
+            # Short names come first, so that "accuracy" is preferred to the accuracy of each class.
+            new = sorted((name for name in result.by_name if name not in self.names), key=len)
+            self.names = set(CURVE_LIMIT.select([*sorted(self.names), *new]))
+            result = result.only(self.names)
         last.sums.add(result)
         self.in_last += count
 
@@ -154,7 +200,7 @@ class Curve:
             divisor = point.sums.divisor
             for name, total in point.sums.by_name.items():
                 if divisor and (name == "loss" or math.isfinite(total)):
-                    columns[name][index] = total / divisor
+                    columns[name][index] = point.sums.mean(name)
         names = sorted(columns, key=lambda name: (name != "loss", name))
         return {
             "examples": [point.examples for point in self.points],

@@ -168,7 +168,7 @@ class Statistics(Totals, ABC):
         self.examples += examples
         self.steps += count - 1  # the curve gets the learning rate of the last of them
         self.training.add(result, self.examples, self.learning_rate, count)
-        if self.recent.examples >= RECENT_EXAMPLES:
+        if self.recent.examples >= RECENT_EXAMPLES or not self.recent.has_room_for(result):
             self.recent = MetricSums()
         self.recent.add(result)
         self.steps += 1
@@ -185,7 +185,8 @@ class Statistics(Totals, ABC):
     ) -> None:
         """Add the epoch that has just ended to the journal, with the `layer` that it has pretrained."""
         self.last_epoch = epoch
-        journal.epochs.append(
+        journal.warn_of_omissions(epoch, now)
+        journal.record_epoch(
             {
                 **journal.stamp(now),
                 "kind": "epoch",

@@ -27,7 +27,7 @@ from paramserver.training.replica.interface import (
 )
 from paramserver.training.replica.layout import merged_shares, parts_of
 from paramserver.training.replica.rows import ReplicaRows
-from paramserver.training.replica.session import Session, reportable
+from paramserver.training.replica.session import Session
 
 log = logging.getLogger(__name__)
 
@@ -496,24 +496,26 @@ class ScriptReplica:
         session, rate = self._session, summary.learning_rate
         self._report_logged()
         rate = float(rate) if rate is not None and 0 <= rate <= MAX_RATE else None
-        metrics = reportable(summary.metrics)
-        session.add_record(ScriptRecord("step", summary.step, 0, summary.examples, metrics, rate))
+        record = ScriptRecord("step", summary.step, examples=summary.examples, learning_rate=rate)
+        session.add_record(record.with_metrics(summary.metrics))
         self._was_main = self.is_main
         session.end_step(summary.step, *summary.local)
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report that ``epoch`` (from 1, over all loops) has ended."""
-        record = ScriptRecord("epoch", self._session.step, epoch, 0, reportable(metrics))
+        record = ScriptRecord("epoch", self._session.step, epoch).with_metrics(metrics)
         self._session.add_record(record)
 
     def report_metrics(self, metrics: Mapping[str, float]) -> None:
         """Report metrics that were logged outside a step, such as those of a validation."""
-        self._logged = reportable({**self._logged, **metrics})
+        self._logged.update(metrics)
 
     def _report_logged(self) -> None:
         """Report all metrics that were logged since the last step as one validation."""
         if logged := self._logged:
-            self._session.add_record(ScriptRecord("validation", self._session.step, 0, 0, logged))
+            self._session.add_record(
+                ScriptRecord("validation", self._session.step).with_metrics(logged)
+            )
             self._logged = {}
 
     def report_length(self, steps: int | None, epochs: int | None) -> None:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import re
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -21,10 +19,11 @@ from paramserver.base import (
     cancel_and_wait,
     precise_clock,
 )
-from paramserver.config import MAX_METRICS, ScriptRunSpec
+from paramserver.config import ScriptRunSpec
 from paramserver.errors import Evicted, ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import (
     MAX_RECORDS,
+    MAX_RECORDS_BYTES,
     Activity,
     AwaitPlan,
     Outcome,
@@ -44,8 +43,6 @@ log = logging.getLogger(__name__)
 
 MAX_UNREPORTED = 1 << 16
 """The most records that a worker keeps. Beyond that, the run's statistics miss the oldest."""
-MAX_METRIC = 1e200
-"""The largest magnitude of a reported metric, so that the scheduler's sums stay finite."""
 
 
 class Session:
@@ -369,7 +366,6 @@ class Session:
 
     def _progress(self) -> ReplicaProgress:
         now, news, self.news = self.clock(), self.news, {}
-        count = min(len(self.records), MAX_RECORDS) if self.is_source else 0
         since, self._reporter.pending.transient_error = min(
             self.failing.values(), default=(now, None)
         )
@@ -387,7 +383,7 @@ class Session:
             failing=max(now - since, 0.0),
             near_driver=driver.address.rpartition(":")[0] == host if driver else False,
             speed=self.meter.pop_speed(),
-            records=[self.records.popleft() for _ in range(count)],
+            records=pop_records(self.records) if self.is_source else [],
             longest_in_script=self._longest_in_script,
             confirmed=self.standing.is_confirmed,
             is_deferred=self.standing.is_deferred,
@@ -397,11 +393,13 @@ class Session:
         )
 
 
-def reportable(metrics: Mapping[str, float]) -> dict[str, float]:
-    """Return the first `MAX_METRICS` finite metrics, the loss first, under names that a run accepts."""
-    valid: dict[str, float] = {}
-    for name in sorted(metrics, key=lambda name: name != "loss"):
-        value, safe = float(metrics[name]), re.sub(r"[^A-Za-z0-9_./-]", "_", name)
-        if len(valid) < MAX_METRICS and math.fabs(value) <= MAX_METRIC:
-            valid[(safe if safe[:1].isalpha() else f"metric_{safe}")[:40]] = value
-    return valid
+def pop_records(records: deque[ScriptRecord]) -> list[ScriptRecord]:
+    """Remove and return as many of the oldest ``records`` as fit into one report."""
+    taken: list[ScriptRecord] = []
+    size = 0
+    while records and len(taken) < MAX_RECORDS:
+        size += records[0].size
+        if size > MAX_RECORDS_BYTES:
+            break
+        taken.append(records.popleft())
+    return taken

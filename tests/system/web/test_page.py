@@ -530,3 +530,12 @@ async def test_sparse_tables(tab: Tab) -> None:
     ]
     assert [row[1] for row in await tab.rows("tables")] == ["6.6 MiB", "–"]
     assert tab.errors == []
+
+
+async def test_metrics_without_a_curve_are_listed(tab: Tab) -> None:
+    await tab.open()
+    await expect(tab.page.locator("#metrics-section")).to_be_hidden()
+    tab.document["run"]["metrics"] |= {"<b>top@1": 0.25, "准确率": 0.5}
+    await tab.page.locator("#metrics-section summary").click()
+    await expect(tab.page.locator("#metrics tbody th")).to_have_text(["<b>top@1", "准确率"])
+    await expect(tab.page.locator("#metrics tbody td").first).to_have_text("0.250")

@@ -54,6 +54,7 @@ export function renderRun(status) {
   renderEvents(run);
   renderTime(run);
   renderFiles(map(run.follow));
+  renderUncharted(run);
   if (!known) return;
 
   const done = run.status === "done"; // early stopping may have ended it long before its last epoch
@@ -158,22 +159,38 @@ function styleOf(name) {
   return { format: loss, tick: short, floor: name === "loss" ? 0 : Infinity };
 }
 
-// Returns one chart per metric that the run reports, then the learning rate.
+// Returns one chart per metric that has a curve, then the learning rate.
 function epochCharts(run) {
   const epoch = run.examples_per_epoch;
   const [training, validation] = [map(map(run.curves).training), map(map(run.curves).validation)];
   const points = (curve, values) => list(curve.examples).map((examples, index) => ({ x: examples / epoch, y: list(values)[index] }));
   const validated = map(map(map(run.validation).last).metrics);
-  const charts = Object.keys({ loss: null, ...map(training.metrics), ...validated }).map((name) => {
+  const charts = Object.keys({ loss: null, ...map(training.metrics), ...map(validation.metrics) }).map((name) => {
     const series = (split, curve, latest) => ({ name: split, points: points(curve, map(curve.metrics)[name]), latest: map(latest)[name] });
     const curves = [series("training", training, run.metrics)];
-    if (isNumber(validated[name])) curves.push(series("validation", validation, validated));
+    if (isNumber(validated[name]) || Object.hasOwn(map(validation.metrics), name)) curves.push(series("validation", validation, validated));
     const title = name === "loss" && run.pretraining ? "reconstruction error" : label(name);
     return { name, title: capitalized(title), curves, ...styleOf(name) };
   });
   const rate = [{ name: "rate", label: "now", points: points(training, training.learning_rate), latest: run.learning_rate }];
   charts.push({ name: "learning-rate", title: "Learning rate", curves: rate, format: short, tick: short, floor: 0 });
   return charts;
+}
+
+// Renders the latest values of the metrics for which the run's curves have no room.
+function renderUncharted(run) {
+  const validated = map(map(map(run.validation).last).metrics);
+  const curves = Object.values(map(run.curves)).map((curve) => map(map(curve).metrics));
+  const isCharted = (name) => name === "loss" || curves.some((curve) => Object.hasOwn(curve, name));
+  const names = Object.keys({ ...map(run.metrics), ...validated }).filter((name) => !isCharted(name));
+  show(byId("metrics-section"), names.length > 0);
+  write(byId("metrics-count"), `${count(names.length)} without a chart`);
+  const columns = [
+    ["Metric", (name) => name],
+    ["Training", (name) => styleOf(name).format(map(run.metrics)[name]), true],
+    ["Validation", (name) => styleOf(name).format(validated[name]), true],
+  ];
+  table("metrics", columns, names, "No metrics.");
 }
 
 const scoresOf = (follow) => list(follow.scores).map(map);

@@ -24,6 +24,8 @@ from paramserver.scheduler.messages import (
 )
 from paramserver.scheduler.state.records import MetricSums, Worker
 
+MAX_METRIC = 1e200
+"""A metric of a larger magnitude counts as infinite, so that the scheduler's sums stay finite."""
 RESTARTING = "it starts its script again to become the main worker"
 
 
@@ -60,7 +62,7 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
     if progress.length is not None:
         statistics.planned_steps, statistics.planned_epochs = progress.length
     for one in progress.records:
-        _apply(run, one, now)
+        _apply(run, _check_metrics(run, one, now), now)
     if progress.confirmed and worker.id in group.newcomers:
         del group.newcomers[worker.id]
         group.has_rejected = False
@@ -94,6 +96,15 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now
         run.finish(progress.outcome, now)
 
 
+def _check_metrics(run: ScriptRun, one: ScriptRecord, now: float) -> ScriptRecord:
+    """Return a record with only its finite metrics, and warn of all that it then lacks."""
+    if one.omitted:
+        run.journal.warn_of_excess(one.omitted, now)
+    finite = {name: value for name, value in one.metrics.items() if abs(value) <= MAX_METRIC}
+    run.journal.warn_of_non_finite((name for name in one.metrics if name not in finite), now)
+    return one._replace(metrics=finite)
+
+
 def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
     """Count a record, unless the previous source has already reported it."""
     statistics, group = run.statistics, run.replicas
@@ -105,8 +116,7 @@ def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
     elif one.step < statistics.steps:
         return
     elif one.kind == "step":
-        sums = {name: mean * one.examples for name, mean in one.metrics.items()}
-        result = MetricSums(one.examples, sums) if "loss" in sums else MetricSums()
+        result = MetricSums.of_means(one.metrics, one.examples)
         statistics.steps, statistics.reported_rate = one.step, one.learning_rate
         statistics.count_steps(result, one.examples, now)
         group.examples = max(group.examples, one.examples)
@@ -120,7 +130,7 @@ def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
             epoch, metrics = statistics.epochs_done, dict(one.metrics)
             last = {"epoch": epoch, "steps": one.step, "metrics": metrics}
             statistics.last_validation = last
-            statistics.count_validation(MetricSums(1, metrics))
+            statistics.count_validation(MetricSums.of_means(metrics, 1))
             run.journal.record_validation(epoch, one.step, metrics, now, best=False)
 
 

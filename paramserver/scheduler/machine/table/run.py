@@ -402,6 +402,7 @@ class TableRun(Run):
         if evaluation.remaining or (self.finished and self.spec.follows):
             return
         total = evaluation.total()
+        self.journal.warn_of_omissions(total, now)
         epochs = self.statistics.epochs_done
         if not math.isfinite(total.loss) and self.follow is not None:
             self.fail(Diverged(f"the model's loss on it is {total.loss}"), now)

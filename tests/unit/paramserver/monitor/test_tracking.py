@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import posixpath
+import re
 import sys
 import threading
 from collections.abc import Sequence
@@ -14,6 +16,7 @@ import paramserver
 from nodes.builtin.recipe.loading import load_recipe
 from paramserver.errors import ConfigurationError, NotReady
 from paramserver.monitor.tracking.curves import Curves, Points
+from paramserver.monitor.tracking.mlflow_writer import metric_key
 from paramserver.monitor.tracking.tracker import Tracker
 from paramserver.training.events import EventStream
 from paramserver.training.result import Result
@@ -129,3 +132,13 @@ def test_tracking_keys_are_not_in_the_model_and_take_no_url() -> None:
     with pytest.raises(ConfigurationError, match="MLFLOW_TRACKING_URI") as caught:
         load_recipe("iris", sets=["tracking.mlflow=https://me:password@host"])
     assert "password" not in str(caught.value)
+
+
+def test_any_name_gets_its_own_key_within_the_rules_of_mlflow() -> None:
+    names = ["top_1", "准确率", "top@1", "top#1", "a//b", "a/b/", "../..", "x" * 300, "x" * 301]
+    keys = [metric_key(f"train/{name}") for name in names]
+    assert keys[:2] == ["train/top_1", "train/准确率"]
+    assert len(set(keys)) == len(names)
+    for key in keys:
+        assert re.fullmatch(r"[/\w.\- ]{1,250}", key)
+        assert posixpath.normpath(key) == key

@@ -398,3 +398,11 @@ def test_single_column_with_decimal_commas(tmp_path: Path, suffix: str) -> None:
     (tmp_path / "new.csv").write_text(f"price\n1,125{suffix}\n")
     for data in (tmp_path / "new.csv", {"price": [1.125]}):
         assert read_inputs(data, schema)[0].tolist() == [[1.125]]
+
+
+@pytest.mark.parametrize("cell", ["x", "1,2"])
+def test_an_evaluation_gives_its_own_advice_for_an_invalid_row(tmp_path: Path, cell: str) -> None:
+    model = build_model(tmp_path, text(TABLE))
+    (tmp_path / "new.csv").write_text(text({**TABLE, "a": [*TABLE["a"][:-1], cell]}))
+    with pytest.raises(DataError, match=r"line 121.*, or leave out such rows: filter with --sql"):
+        commands.evaluate(model.path, tmp_path / "new.csv", device="numpy")

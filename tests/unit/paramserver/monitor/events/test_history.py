@@ -63,3 +63,21 @@ def test_pretraining_epochs_name_their_layer(tmp_path: Path) -> None:
     assert live.columns()["pseudo_likelihood"] == [-2.5, None]
     loaded.load(tmp_path / EVENTS_FILE, 2)
     assert loaded.columns() == live.columns()
+
+
+def test_no_two_metrics_share_a_column() -> None:
+    history = History()
+    epoch = epoch_end(1, metrics={"loss": 1, "step": 2, "val_loss": 3})
+    first = validation_end(1) | {"metrics": {"f1": 4, "val_f1": 5, "loss": 6}}
+    later = validation_end(1) | {"metrics": {"f1": 0, "bleu": 7}}
+    EventStream(history)(state(epoch, first, later))
+    names = [
+        "loss",
+        "train/step",
+        "val_loss",
+        "validation/f1",
+        "val_f1",
+        "validation/loss",
+        "val_bleu",
+    ]
+    assert [history.columns()[name] for name in names] == [[value] for value in range(1, 8)]

@@ -270,3 +270,11 @@ def test_openmetrics_output_parses() -> None:
     text = generate_openmetrics(registry(document(run=run_document()))).decode()
     names = {family.name for family in parse_openmetrics(text)}
     assert {"paramserver_run_examples", "paramserver_peer", "paramserver_run_phase"} <= names
+
+
+def test_any_metric_name_is_exported_unchanged() -> None:
+    means = {"top@1": 1.0, "top#1": 2.0, "准确率": 3.0, 'a "b"\n': 4.0}
+    run = run_document() | {"metrics": means}
+    found = samples(document(run=run, runs={"mnist": run}))
+    by_name = {dict(labels).get("metric"): value for (_, labels), value in found.items()}
+    assert means.items() <= by_name.items()

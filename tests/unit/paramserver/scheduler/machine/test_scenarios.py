@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 30, "9991cd482d8307327f062161b4e8f950b97533366a0846075f4bb5891e7a1245"
+STATES = 30, "ecd5181ade70ca277967c4359dc6e87f598a3157f3f81540e8a4a2743dc28c51"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
@@ -208,4 +208,4 @@ def test_state_changes_require_a_new_protocol_version(
 
 def sort_sets(fields: dict[str, Any]) -> dict[str, Any]:
     """Sort the fields that are sets, whose serialized order depends on the hash seed."""
-    return fields | {key: sorted(fields[key]) for key in {"kinds", "banned"} & {*fields}}
+    return fields | {key: sorted(fields[key]) for key in {"kinds", "banned", "names"} & {*fields}}

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.config.spec.run import MAX_METRICS
+from paramserver.config.spec.metrics import MAX_TASK_METRICS, METRIC_LIMIT
 from paramserver.errors import BadMessage
 from paramserver.rpc.wire.registry import decode, encode
 from paramserver.scheduler.state.records import MAX_POINTS, Curve, MetricSums
@@ -38,14 +38,15 @@ def test_metric_sums_are_ordered_bounded_and_finite() -> None:
     total = MetricSums()
     total.add(MetricSums(1, {"z": 1.0, "loss": 2.0, "bad": math.inf}), MetricSums(3, {"a": 2.0}))
     assert list(total.means().items()) == [("loss", 0.5), ("a", 0.5), ("z", 0.25)]
-    total.add(*(MetricSums(1, {f"m{number}": 1.0}) for number in range(100)))
-    assert len(total.by_name) == MAX_METRICS
+    total.add(*(MetricSums(1, {f"m{number}": 1.0}) for number in range(2000)))
+    assert len(total.by_name) == METRIC_LIMIT.metrics
+    assert total.omitted == "m1999"
 
 
 @pytest.mark.parametrize(
     "sums",
-    [{"a": 1.0}, {"loss": "1"}, {"loss": 1.0, "a b": 1.0}, {"loss": 1.0, "a" * 41: 1.0},
-     {"loss": 1.0} | {f"m{number}": 1.0 for number in range(MAX_METRICS)}],
+    [{"a": 1.0}, {"loss": "1"}, {"loss": 1.0, "": 1.0}, {"loss": 1.0, "a" * 1001: 1.0},
+     {"loss": 1.0} | {f"m{number}": 1.0 for number in range(MAX_TASK_METRICS)}],
 )  # fmt: skip
 def test_invalid_sums_are_rejected(sums: dict[str, float]) -> None:
     with pytest.raises(BadMessage, match=r"Report\.evaluated"):
