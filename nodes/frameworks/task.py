@@ -35,7 +35,9 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
             raise checkpoint.with_advice(error) from None
         if checkpoint.spec.table is not None:
             run_loop(
-                export_table(checkpoint, path, lambda _, dense, __: export_model(state, dense))
+                export_table(
+                    checkpoint, path, lambda _, dense, __: export_model(state, dense, has_rows=True)
+                )
             )
         else:
             export_model(state, path)
@@ -130,4 +132,4 @@ class ScriptTask:
 
     def export_model(self, state: Path, path: Path) -> None:
         """Write the model file of a saved state; see `ReplicaTask.export_model`."""
-        export_model(state, path)
+        export_model(state, path, has_rows=bool(self.description.rows))

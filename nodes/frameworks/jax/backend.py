@@ -30,7 +30,7 @@ from nodes.frameworks.loop import (
     Microbatch,
     ModelTensors,
 )
-from nodes.frameworks.state import Variables
+from nodes.frameworks.state import Variables, contents, discover
 from paramserver.errors import UserError
 from paramserver_kernels.operating_system import allowed_cores, apple_chip
 
@@ -54,6 +54,9 @@ class JaxBackend(Backend):
         self._state = state
         self._params = Params(state)
         models = [one for one in vars(self._state).values() if is_mutable(one)]
+        nested = contents(value for name, value in state.items() if name != "params")
+        models = contents(models + [one for one in nested if JAX.role(one)])
+        objects, helpers = discover(objects, JAX)
         # The dict of run.state itself, so that assignments to it show in the tree.
         self._tree: dict[str, Any] = {"run.state": vars(self._state)}
         for number, one in enumerate(objects):
@@ -61,6 +64,12 @@ class JaxBackend(Backend):
             if label in self._tree:
                 label += str(number)
             self._tree[label] = one
+        known = set(map(id, named_leaves(self._tree).values()))
+        self._helpers = {
+            f"{type(one).__name__} {number}": one
+            for number, one in enumerate(helpers)
+            if JAX.role(one) and not known.issuperset(map(id, named_leaves(one).values()))
+        }
         self._structures: dict[Hashable, Structure | None] = {}
         self._structure: Structure | None = None
         self.collecting: JaxGradients | None = None
@@ -76,6 +85,7 @@ class JaxBackend(Backend):
             ),
         )
         super().__init__(JAX, [*objects, self._params, *models], description)
+        self._add_generators(contents(objects) + helpers)
 
     def _parameters(self) -> dict[str, Any]:
         leaves = named_leaves(self._tree).items()
@@ -117,7 +127,7 @@ class JaxBackend(Backend):
     def gradients(self, step: int, *, stays_on_device: bool) -> JaxGradients:
         """Begin to collect the gradients of a loop over microbatches."""
         self.collecting = JaxGradients(
-            Changes(self._tree), self._structure, stays_on_device=stays_on_device
+            Changes(self._tree | self._helpers), self._structure, stays_on_device=stays_on_device
         )
         return self.collecting
 
@@ -159,7 +169,7 @@ class JaxBackend(Backend):
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
         """Raise `UserError` if the block changes the state."""
-        changes = Changes(self._tree)
+        changes = Changes(self._tree | self._helpers)
         yield
         if changed := changes.find():
             raise UserError(

@@ -19,6 +19,7 @@ from nodes.frameworks.loop import (
     check_sizes,
 )
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.state import contents
 from paramserver.errors import UserError
 
 _OPTIONS = AdapterOptions(
@@ -45,7 +46,8 @@ def prepare(
 
     Args:
         *objects: What training changes in place: the modules, optimizers, metrics and ``Rngs`` of Flax
-            NNX, NumPy's generators, anything with a ``state_dict``, and plain objects.
+            NNX, NumPy's generators, anything with a ``state_dict``, and plain objects. They may be in
+            dicts, lists and tuples.
         microbatches: The number of parts in which a step is computed; by default the run chooses it. A
             fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time. Workers may pass
@@ -72,7 +74,7 @@ def prepare(
     """
     check_sizes(microbatches, max_microbatch_size)
     for one in objects:
-        if not is_mutable(one) and (JAX.is_tensor(one) or not jax.tree_util.all_leaves([one])):
+        if not _changes_in_place(one):
             raise UserError(
                 f"training replaces a {type(one).__name__} instead of changing it: pass it by name, "
                 "as in prepare(params=params), and then use and assign run.state.params"
@@ -81,6 +83,16 @@ def prepare(
     for name, value in state.items():
         variables[name] = value
     return JaxRun(JaxBackend(objects, variables, microbatches), max_microbatch_size, seed)
+
+
+def _changes_in_place(argument: Any) -> bool:
+    """Return True for an object or a container of objects, but not for a pytree of values."""
+    values = contents([argument])
+    for value in values:
+        is_value = JAX.is_tensor(value) or np.isscalar(value)
+        if not is_mutable(value) and (is_value or not jax.tree_util.all_leaves([value])):
+            return False
+    return bool(values)
 
 
 class JaxRun(Run):

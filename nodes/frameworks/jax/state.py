@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 
 from nodes.frameworks.state import Framework, Layout, Variables
-from nodes.frameworks.state.framework import LOCAL, Bytes
+from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 
 _ARRAY, _WEAK = "jax", "jax, weakly typed"
 """The `Layout.device` of an array. That of a random key is the name of its algorithm."""
@@ -144,6 +144,17 @@ class _Jax(Framework):
         elif layout.device != _ARRAY:
             array = jax.random.wrap_key_data(array, impl=layout.device)
         return jax.device_put(array, into.sharding) if getattr(into, "committed", 0) else array
+
+    def role(self, value: Any) -> Role | None:
+        if not is_kind(value, "Pytree"):
+            return None
+        if self.parameters(value):
+            return "model"
+        leaves = named_leaves(value).values()
+        return "optimizer" if any(is_kind(leaf, "OptState") for leaf in leaves) else "other"
+
+    def parameters(self, value: Any) -> list[Any]:
+        return [leaf for leaf in named_leaves(value).values() if is_kind(leaf, "Param")]
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if isinstance(value, Params):

@@ -67,6 +67,11 @@ class Backend(ABC):
         self.description = description
         self.generators = [one for one in objects if is_generator(one)]
 
+    def _add_generators(self, values: Iterable[Any]) -> None:
+        """Append the generators among ``values`` that are new. A generator's place decides its seed."""
+        known = set(map(id, self.generators))
+        self.generators += [one for one in values if is_generator(one) and id(one) not in known]
+
     # Training
 
     def open_source(

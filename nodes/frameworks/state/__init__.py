@@ -3,6 +3,8 @@
 This package imports no framework, and does not decide when the state is saved.
 
 - `script` collects a script's state, and writes and reads its file. Start reading there.
+- `discovery` finds the models and optimizers in the arguments of ``prepare``.
+- `export` turns a state file into a model file.
 - `variables` has ``run.state``, and finds the attributes of a plain object that are state.
 - `suspects` hashes the variables that are not registered, so that a warning can name them.
 - `trees` converts nested Python values to plain data and back.
@@ -10,6 +12,8 @@ This package imports no framework, and does not decide when the state is saved.
 - `framework` defines what a framework must provide, and has the global random generators.
 """
 
+from nodes.frameworks.state.discovery import contents, discover
+from nodes.frameworks.state.export import export_model
 from nodes.frameworks.state.framework import (
     NUMPY,
     Framework,
@@ -19,7 +23,7 @@ from nodes.frameworks.state.framework import (
     is_generator,
 )
 from nodes.frameworks.state.paths import copy_location
-from nodes.frameworks.state.script import ScriptState, Snapshot, export_model
+from nodes.frameworks.state.script import ScriptState, Snapshot
 from nodes.frameworks.state.trees import decode, encode
 from nodes.frameworks.state.variables import Attributes, Variables
 
@@ -33,8 +37,10 @@ __all__ = [
     "Seeds",
     "Snapshot",
     "Variables",
+    "contents",
     "copy_location",
     "decode",
+    "discover",
     "encode",
     "export_model",
     "is_generator",

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import Hashable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import xxhash
 
 Bytes = npt.NDArray[np.uint8]
+Role = Literal["model", "optimizer", "other"]
+"""What an object does in training. A GradScaler and NNX's random streams are "other"."""
 LOCAL = "(local)"
 
 
@@ -99,6 +101,14 @@ class Framework:
     def label(self, value: Any) -> str:
         """Return the name of an object's class, without any wrapper for compilation."""
         return type(value).__name__
+
+    def role(self, value: Any) -> Role | None:
+        """Return what an object does in training, or None if a step need not know the object."""
+        return None
+
+    def parameters(self, value: Any) -> Iterable[Any]:
+        """Return the parameters of a model, or those of an optimizer if it refers to them."""
+        return ()
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         """Return the kind of an object and its state as a tree, or None if the object is unknown.

@@ -26,7 +26,8 @@ import msgpack
 import numpy as np
 import xxhash
 
-from nodes.frameworks.state.framework import NUMPY, Bytes, Framework, Generators, Layout
+from nodes.frameworks.state.discovery import contents
+from nodes.frameworks.state.framework import Bytes, Framework, Generators
 from nodes.frameworks.state.trees import (
     CODE,
     NAMESPACES,
@@ -44,18 +45,6 @@ from paramserver.errors import BadCheckpoint, UserError
 
 FORMAT = StoredFormat("paramserver-script-state", version=4, oldest=4)
 _RUN_STATE = "run.state"
-_SAFETENSORS_TYPES = {
-    **{
-        f"{kind}{bits}": f"{kind[0].upper()}{bits}"
-        for kind in ("int", "uint", "float")
-        for bits in (8, 16, 32, 64)
-    },
-    "bool": "BOOL",
-    "bfloat16": "BF16",
-    "complex64": "C64",
-    "float8_e4m3fn": "F8_E4M3",
-    "float8_e5m2": "F8_E5M2",
-}
 
 
 class Snapshot:
@@ -126,7 +115,7 @@ class ScriptState:
                 problems.append(str(error))
         if problems:
             raise UserError(f"prepare() cannot save its arguments: {'; '.join(problems)}")
-        self._plain = _numbered([(type(one.owner).__name__, one) for one in plain])
+        self._plain = numbered([(type(one.owner).__name__, one) for one in plain])
         self._latest = {}
         for value in objects:
             self._registrations += 1
@@ -312,7 +301,7 @@ class ScriptState:
 
     def named_objects(self) -> dict[str, Any]:
         """Return the objects of the latest ``prepare()`` by name."""
-        return _numbered([(self._objects[key][0], one) for key, one in self._latest.items()])
+        return numbered([(self._objects[key][0], one) for key, one in self._latest.items()])
 
     def named_variables(self, owners: Collection[object] | None = None) -> dict[str, Any]:
         """Return the variables by name: all of them, or those of the plain objects ``owners``."""
@@ -466,7 +455,9 @@ class ScriptState:
 
     def _frozen_tensors(self) -> Iterator[tuple[tuple[int, str], Any]]:
         for key, (_, value) in self._living().items():
-            yield from (((key, name), one) for name, one in self.framework.frozen(value).items())
+            for index, model in enumerate(contents([value])):
+                for name, tensor in self.framework.frozen(model).items():
+                    yield (key, f"{index}.{name}"), tensor
 
 
 def _split_name(name: str) -> tuple[str, str]:
@@ -482,51 +473,9 @@ def _reference(value: Any) -> Callable[[], Any]:
         return lambda: value
 
 
-def _numbered(entries: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+def numbered(entries: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     """Return values by their labels. A repeated label gets a number: "Linear", "Linear_2"."""
     labels = [label for label, _ in entries]
     counts = [labels[: index + 1].count(label) for index, label in enumerate(labels)]
     pairs = zip(entries, counts, strict=True)
     return {label if count == 1 else f"{label}_{count}": value for (label, value), count in pairs}
-
-
-def export_model(state_file: Path, model_file: Path, metadata: Mapping[str, str] = {}) -> None:
-    """Write the tensors of the models in a state file to a safetensors file.
-
-    The models are those of the last ``prepare()``, or of earlier ones if it had none. A tensor has its
-    name in the model's state dict. If there are several models, the name of the model's class comes
-    before that. Frozen parameters that have never changed are left out.
-
-    Raises:
-        BadCheckpoint: The state file is corrupt.
-        NotReady: The model file cannot be written.
-    """
-    snapshot = Snapshot(state_file, NUMPY)
-    models: dict[bool, list[tuple[str, Any]]] = {True: [], False: []}
-    for _, label, latest, (kind, _, detail, children) in snapshot.tree["objects"]:
-        if kind == "object" and detail[0] == "module":
-            _, _, (_, _, names), nodes = children[0]
-            found = {
-                name: (Layout(*node[2]), node[3])
-                for name, node in zip(names, nodes, strict=True)
-                if isinstance(node, list) and node[0] == "tensor" and isinstance(node[3], str)
-            }
-            if found:
-                models[latest].append((label, found))
-    named = _numbered(models[True] or models[False])
-    tensors = {
-        f"{label}.{name}" if len(named) > 1 else name: entry
-        for label, found in named.items()
-        for name, entry in found.items()
-    }
-    infos = {name: (_info(layout), layout.size) for name, (layout, _) in tensors.items()}
-    metadata = {"format": snapshot.tree["format"], **metadata}
-    stream_safetensors(
-        model_file, infos, metadata, lambda n: snapshot.file.read_bytes(tensors[n][1])
-    )
-
-
-def _info(layout: Layout) -> TensorInfo:
-    """Return a tensor's entry in a model file. A type that the format lacks is written as bytes."""
-    dtype = _SAFETENSORS_TYPES.get(layout.dtype)
-    return TensorInfo(dtype, tuple(layout.shape)) if dtype else TensorInfo("U8", (layout.size,))

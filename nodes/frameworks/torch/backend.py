@@ -15,7 +15,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
 from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state import Generators, encode, is_generator
+from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
@@ -37,14 +37,16 @@ class TorchBackend(Backend):
     """The `Backend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
 
     def __init__(self, objects: Sequence[Any], microbatches: int | None, row_slices: int) -> None:
-        self._objects = objects
+        self._objects, self._helpers = discover(objects, TORCH)
+        given = contents(self._objects)
         # The unregistered tensors that get a gradient, each with some of its values.
         self._unknown: dict[int, tuple[Any, Any]] = {}
         self._unknown_grads: dict[Any, Any] = {}  # their gradients from before the current probe
         self._first_node = 0  # autograd's sequence number at the start of that probe
         self._probed_loop: tuple[int, int] | None = None  # where a probe's backward last succeeded
-        self._optimizers = [one for one in objects if isinstance(one, torch.optim.Optimizer)]
-        self._scalers = [one for one in objects if isinstance(one, torch.amp.GradScaler)]
+        self._scalers = [
+            one for one in given + self._helpers if isinstance(one, torch.amp.GradScaler)
+        ]
         self._find_tensors()
         if problems := list(self._problems()):
             raise UserError("; ".join(problems))
@@ -65,10 +67,11 @@ class TorchBackend(Backend):
             row_slices=row_slices,
         )
         self._tables = tables_of(script_of(TORCH))
-        description = self._tables.register(objects, description)
-        super().__init__(TORCH, objects, description)
+        description = self._tables.register(given, description)
+        super().__init__(TORCH, self._objects, description)
         modules = self._modules.values()
         self.generators += [one for m in modules for one in vars(m).values() if is_generator(one)]
+        self._add_generators(given + self._helpers)
 
     @property
     def parameters(self) -> Collection[Any]:
@@ -79,17 +82,23 @@ class TorchBackend(Backend):
         """Name the modules and parameters of the objects. The script may change them between passes."""
         modules: dict[Any, str] = {}
         self._names: dict[Any, str] = {}
-        for number, one in enumerate(self._objects):
+        given = contents(self._objects)
+        self._models = [one for one in given if isinstance(one, torch.nn.Module)]
+        self._optimizers = [one for one in given if isinstance(one, torch.optim.Optimizer)]
+        arguments = set(map(id, self._objects))
+        for number, one in enumerate(self._models):
             label = type(one).__name__
             if label in modules.values():
                 label += str(number)
-            if isinstance(one, torch.nn.Module):
-                for name, module in one.named_modules(prefix=label):
-                    modules.setdefault(module, name)
-                    for own, parameter in module.named_parameters(name, recurse=False):
-                        self._names.setdefault(parameter, own)
-            elif isinstance(one, torch.Tensor) and one.is_leaf:
-                self._names.setdefault(one, f"argument {number + 1} of prepare()")
+            for name, module in one.named_modules(prefix=label):
+                modules.setdefault(module, name)
+                for own, parameter in module.named_parameters(name, recurse=False):
+                    self._names.setdefault(parameter, own)
+        for one in given:
+            is_leaf = isinstance(one, torch.Tensor) and one.is_leaf
+            # The other tensors in a container are values, such as a history of losses.
+            if is_leaf and (one.requires_grad or id(one) in arguments):
+                self._names.setdefault(one, f"the registered tensor of shape {list(one.shape)}")
         for group in (group for one in self._optimizers for group in one.param_groups):
             for parameter in group["params"]:
                 if parameter not in self._names:
@@ -270,7 +279,7 @@ class TorchBackend(Backend):
     @contextlib.contextmanager
     def keeping_modes(self) -> Iterator[None]:
         """Restore each module's ``training`` flag after the block."""
-        modes = {module: module.training for module in self._modules.values()}
+        modes = {module: module.training for one in self._all_models() for module in one.modules()}
         try:
             yield
         finally:
@@ -281,10 +290,15 @@ class TorchBackend(Backend):
     def evaluating(self) -> Iterator[None]:
         """Run the block with all models in evaluation mode, and without gradients."""
         with self.keeping_modes(), torch.no_grad():
-            for one in self._objects:
-                if isinstance(one, torch.nn.Module):
-                    one.eval()
+            for one in self._all_models():
+                one.eval()
             yield
+
+    def _all_models(self) -> list[Any]:
+        """Return the registered models, and the helpers that are no part of those."""
+        known = set(self._modules.values())
+        helpers = [one for one in self._helpers if isinstance(one, torch.nn.Module)]
+        return self._models + [one for one in helpers if one not in known]
 
     def scalar(self, value: float) -> torch.Tensor:
         """Return a number as a float64 tensor."""

@@ -33,7 +33,8 @@ def prepare(
         *objects: The models and optimizers, and everything else with a ``state_dict`` that changes in
             training, such as schedulers, a GradScaler and moving averages. The gradients of all their
             parameters are summed over the workers. Single tensors, lists, dicts and random generators
-            work too, and so do plain objects, of which the attributes that change are saved.
+            work too, and so do plain objects, of which the attributes that change are saved. Models
+            and optimizers are also found in containers and in attributes.
         microbatches: The number of parts in which a step is computed; by default the run chooses it. A
             fixed number makes the result bit-identical for any number of workers.
         max_microbatch_size: The most examples that this worker computes at a time. Workers may pass

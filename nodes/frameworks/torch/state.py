@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -13,7 +13,7 @@ import numpy.typing as npt
 import torch
 
 from nodes.frameworks.state import Framework, Layout, is_generator
-from nodes.frameworks.state.framework import LOCAL, Bytes
+from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES
 from nodes.frameworks.torch.embedding import row_modules
@@ -146,6 +146,19 @@ class _Torch(Framework):
     def label(self, value: Any) -> str:
         compiled = type(value).__name__ == "OptimizedModule"
         return super().label(value._orig_mod if compiled else value)
+
+    def role(self, value: Any) -> Role | None:
+        cls = type(value)  # isinstance() would follow a weak proxy, which may be dead
+        if issubclass(cls, torch.nn.Module):
+            return "model"
+        if issubclass(cls, torch.optim.Optimizer):
+            return "optimizer"
+        return "other" if issubclass(cls, torch.amp.GradScaler) else None
+
+    def parameters(self, value: Any) -> Iterable[Any]:
+        if isinstance(value, torch.optim.Optimizer):
+            return _parameters(value).values()
+        return list(value.parameters())
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if isinstance(value, torch.nn.Module):

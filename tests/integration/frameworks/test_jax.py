@@ -19,6 +19,8 @@ from safetensors.numpy import load_file
 jax, optax = pytest.importorskip("jax"), pytest.importorskip("optax")
 jnp = jax.numpy
 
+from types import SimpleNamespace
+
 from nodes.frameworks.jax.gradients import JaxGradients
 from nodes.frameworks.jax.state import JAX, Params
 from nodes.frameworks.loop.script import script_of
@@ -268,3 +270,24 @@ def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
         "Params.batch_stats.mean",
         "Params.w",
     ]
+
+
+@pytest.mark.parametrize(
+    "nest",
+    [
+        lambda model, rngs: prepare({"nets": [model]}, (rngs,)),
+        lambda model, rngs: prepare(nets={"model": model, "rngs": rngs}),
+        lambda model, rngs: prepare(SimpleNamespace(model=model, rngs=rngs)),
+    ],
+)
+def test_nested_objects_are_seeded_and_exported(nest: Any, tmp_path: Path) -> None:
+    key = jax.random.key(0)
+    rngs = Module(key=mlp.RngKey(key))
+    run = nest(Module(w=mlp.Param(jnp.ones(3))), rngs)
+    for batch in run.steps([np.ones((4, 3), np.float32)]):
+        for x in batch:
+            assert rngs.key.get_raw_value() != key
+            run.accumulate(0.0, {"w": jnp.asarray(x[0])})
+    run._script._save(tmp_path / "state")
+    export_model(tmp_path / "state", tmp_path / "model")
+    assert list(load_file(tmp_path / "model")) == ["w"]

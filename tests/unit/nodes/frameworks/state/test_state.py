@@ -129,6 +129,15 @@ def test_other_objects_are_refused(tmp_path: Path, other: object, named: str) ->
         state.load(snapshot, final=True)
 
 
+@pytest.mark.parametrize("has_rows", [False, True])
+def test_a_model_file_without_tensors_is_a_warning(
+    has_rows: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    registered([np.zeros(2)]).save(tmp_path / "state", None)
+    export_model(tmp_path / "state", tmp_path / "model", has_rows=has_rows)
+    assert ("has no tensors" in caplog.text) is not has_rows
+
+
 def test_a_model_file_is_no_state_file(tmp_path: Path) -> None:
     registered(Model()).save(tmp_path / "state", None)
     export_model(tmp_path / "state", tmp_path / "model")
