@@ -57,6 +57,7 @@ class _Record(NamedTuple):
     metrics: dict[str, tuple[float, float]]
     calls: int
     is_invalid: bool
+    needs_repeats: bool
     tree: Any
     output: Any
 
@@ -98,6 +99,7 @@ class Batch:
         self._compares_content = compares_content
         self._rounds = rounds
         self._step = context.step
+        self._to_repeat: list[Part] = []
         self._metrics: dict[str, float] | None = None
 
     @property
@@ -161,6 +163,12 @@ class Batch:
         whole = self.size / examples if rounds else 1.0
         try:
             total, records = yield from self._reduce(place, history, parts, own, gradients)
+            while self._needs_repeats(records):
+                gradients.close()
+                while self._to_repeat:
+                    yield from self._body.repeat(self._to_repeat.pop(0))
+                gradients = context.new_gradients()
+                total, records = yield from self._reduce(place, history, parts, own, gradients)
             counted = [record for record in records if record.calls] or records
             weight = sum(record.weight for record in counted)
             unit = self.size * history.unit
@@ -170,6 +178,7 @@ class Batch:
             gradients.apply(total.arrays, scale, [record.tree for record in records])
         finally:
             gradients.close()
+            self._to_repeat.clear()
         self.outputs = [record.output for record in records]
         loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
         if math.isnan(loss) and any(math.isfinite(record.means) for record in counted):
@@ -189,6 +198,18 @@ class Batch:
             for name, _ in logged:
                 self._metrics.setdefault(name, math.nan)  # all its weights were zero
 
+    def _needs_repeats(self, records: Sequence[_Record]) -> bool:
+        """Return True if the step must be computed again, after the probes of `Body.repeat`.
+
+        Probes usually find a changing buffer before the step. But a counter may start after a warm-up,
+        and a resumed worker has had no probe. Its changes have then been neither undone nor passed
+        on. That happens at most once for each buffer and worker, and does no harm if one worker has
+        computed the step in one piece.
+        """
+        if len(records) == 1 and self._context.steps_alone and not records[0].is_invalid:
+            return False
+        return any(record.needs_repeats for record in records)
+
     def _reduce(
         self,
         place: str,
@@ -197,7 +218,7 @@ class Batch:
         own: Sequence[int],
         gradients: Gradients,
     ) -> Generator[Any, None, tuple[Total, list[_Record]]]:
-        """Compute the step together with the other workers, until its total is valid."""
+        """Compute the step together with the other workers, until it is valid or `_needs_repeats`."""
         script = self._script
         context = self._context
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
@@ -219,6 +240,8 @@ class Batch:
             records = [
                 _Record(*one) for part in total.parts for one in decode(part, script.framework)
             ]
+            if self._needs_repeats(records):
+                return total, records
             if any(record.is_invalid for record in records):
                 history.sends_early = False
             elif context.steps_alone or gradients.expects_overflow or _is_finite(total):
@@ -281,6 +304,8 @@ class Batch:
                     )
                     tree = yield from self._body.execute(self.load(part), done, sums, gradients)
                     records.append(_record(done, tree))
+                    if done.needs_repeats:
+                        self._to_repeat.append(part)
                 notes.append(encode(records, framework))
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
         return work
@@ -336,7 +361,7 @@ def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     losses = float(done.means), float(done.sums)
-    return (weight, *losses, metrics, done.calls, is_invalid, tree, done.output)
+    return (weight, *losses, metrics, done.calls, is_invalid, done.needs_repeats, tree, done.output)
 
 
 def _is_finite(total: Total) -> bool:

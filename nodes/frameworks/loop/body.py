@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import accumulate
 from typing import Any
 
@@ -89,7 +89,7 @@ class Body:
             loaded: The collated examples, of which the body gets a copy. By default they are loaded.
         """
         framework = self.context.script.framework
-        loaded = self.load(part) if loaded is None else copy_batch(loaded, framework)
+        examples = self.load(part) if loaded is None else copy_batch(loaded, framework)
         probe = self.microbatch(part, is_probe=True, without_noise=without_noise)
         sketch = Sketch()
 
@@ -97,9 +97,9 @@ class Body:
             if array is not None:
                 sketch.add(index, framework.to_numpy(array))
 
-        with contextlib.closing(self.context.new_gradients()) as gradients:
-            sums = SubtreeSum(1, len(gradients.sizes), add, gradients.offload)
-            tree = yield from self.execute(loaded, probe, sums, gradients)
+        tree = yield from self._probe(examples, probe, add)
+        if probe.needs_repeats:
+            yield from self.repeat(part, without_noise=without_noise, loaded=loaded)
         for name, (ids, rows) in self.context.backend.row_gradients(tree).items():
             sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
         return Measurement(
@@ -112,3 +112,28 @@ class Body:
             has_batch_statistics=probe.has_batch_statistics,
             error=probe.error,
         )
+
+    def repeat(
+        self, part: Part, *, without_noise: bool = False, loaded: Any = None
+    ) -> Iterator[Any]:
+        """Yield a microbatch that `Microbatch.needs_repeats` twice more, as probes.
+
+        The first repeat refills any cache that other microbatches have overwritten meanwhile, so
+        whatever the second one changes is state. The arguments are those of `measure`.
+        """
+        if loaded is None:
+            loaded = self.load(part)
+        for is_last in (False, True):
+            probe = self.microbatch(
+                part, is_probe=True, without_noise=without_noise, is_last_repeat=is_last
+            )
+            examples = copy_batch(loaded, self.context.script.framework)
+            yield from self._probe(examples, probe, lambda *_: None)
+
+    def _probe(
+        self, loaded: Any, probe: Microbatch, send: Callable[[int, Any], None]
+    ) -> Generator[Any, None, Any]:
+        """Execute a probe, and pass each array of its gradient to ``send``; see `execute`."""
+        with contextlib.closing(self.context.new_gradients()) as gradients:
+            sums = SubtreeSum(1, len(gradients.sizes), send, gradients.offload)
+            return (yield from self.execute(loaded, probe, sums, gradients))

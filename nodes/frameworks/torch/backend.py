@@ -47,6 +47,7 @@ class TorchBackend(Backend):
         self._scalers = [
             one for one in given + self._helpers if isinstance(one, torch.amp.GradScaler)
         ]
+        self._buffers = Buffers()
         self._find_tensors()
         if problems := list(self._problems()):
             raise UserError("; ".join(problems))
@@ -106,7 +107,7 @@ class TorchBackend(Backend):
                         f"the optimizer's tensor of shape {list(parameter.shape)}"
                     )
         self._modules = {name: module for module, name in modules.items()}
-        self._buffers = Buffers(self._modules)
+        self._buffers.find(self._modules)
         self._optimized = self._count_optimized()
 
     def _count_optimized(self) -> int:
@@ -242,6 +243,9 @@ class TorchBackend(Backend):
 
     def tensors(self) -> ModelTensors:
         """Return the parameters and buffers that DiLoCo synchronizes."""
+        self._buffers.warn_of_partial_counts(
+            list(self._buffers.counters()), "DiLoCo", "pass the counts to run.log() instead"
+        )
         groups = [group for one in self._optimizers for group in one.param_groups]
         optimized = {parameter for group in groups for parameter in group["params"]}
         tensors: ModelTensors = {}
@@ -289,10 +293,16 @@ class TorchBackend(Backend):
     @contextlib.contextmanager
     def evaluating(self) -> Iterator[None]:
         """Run the block with all models in evaluation mode, and without gradients."""
+        before = self._buffers.counters()
         with self.keeping_modes(), torch.no_grad():
             for one in self._all_models():
                 one.eval()
             yield
+        after = self._buffers.counters()
+        counted = [key for key, count in before.items() if not count.equal(after.get(key, count))]
+        self._buffers.warn_of_partial_counts(
+            counted, "run.evaluate()", "count only in training mode, or return the counts"
+        )
 
     def _all_models(self) -> list[Any]:
         """Return the registered models, and the helpers that are no part of those."""

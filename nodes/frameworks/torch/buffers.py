@@ -9,49 +9,31 @@ learn what each microbatch made of them:
 - Any other buffer must get the same value from every microbatch, as that of spectral normalization
   does. Otherwise no combination would be right, and the script is refused.
 
-Buffers that are not persistent, such as caches, are left to each worker.
+A buffer that is not persistent is left to each worker if it is a cache, and may be a counter of any
+shape and type; see `buffer_watch`.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
-import numpy as np
 import torch
 
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.loop import Microbatch
+from nodes.frameworks.torch.buffer_watch import BufferWatch
 from paramserver.errors import UserError
 
-MAX_CHANGING_ELEMENTS = 1 << 22
-"""A larger buffer is not copied, so it must not change in the loop over microbatches."""
+log = logging.getLogger(__name__)
+
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def is_normalization(module: Any) -> bool:
     """Return True for PyTorch's batch and instance normalization layers."""
     return isinstance(module, torch.nn.modules.batchnorm._NormBase)
-
-
-class _Known(NamedTuple):
-    """A buffer's tensor at the start of the step, its version counter, and a copy of its values."""
-
-    tensor: Any
-    version: int
-    values: Any
-
-
-def _differs(known: _Known) -> Any:
-    """Tell whether a buffer has other bits than its copy. Unlike numbers, bits make NaN equal NaN."""
-    now, before = known.tensor, known.values
-    if not TORCH.is_tensor(before) or before.itemsize not in _INTEGERS:
-        return False
-    if (now.shape, now.dtype, now.device) != (before.shape, before.dtype, before.device):
-        return True
-    now, before = (one.detach().view(_INTEGERS[one.itemsize]) for one in (now, before))
-    return not np.array_equal(now.numpy(), before.numpy()) if now.is_cpu else (now != before).any()
 
 
 class Buffers:
@@ -61,18 +43,43 @@ class Buffers:
     after the loop.
     """
 
-    def __init__(self, modules: dict[str, Any]) -> None:
-        self._norms = [m for m in modules.values() if is_normalization(m) and m.track_running_stats]
-        self._others = {
-            f"{prefix}.{name}": (module, name)
-            for prefix, module in modules.items()
-            for name in module._buffers.keys()  # noqa: SIM118 (TorchScript's is not a dict)
-            if name not in getattr(module, "_non_persistent_buffers_set", ())
-            and not (is_normalization(module) and name in STATISTICS)
-        }
-        self._known: dict[str, _Known] = {}
+    def __init__(self) -> None:
+        self._norms: list[Any] = []
+        self._others: dict[str, BufferWatch] = {}
+        self._watches: dict[tuple[Any, str], BufferWatch] = {}  # the same, by module and name
         self._training: list[Any] = []
         self._before: list[Any] = []
+        self._warned: set[str] = set()
+
+    def find(self, modules: dict[str, Any]) -> None:
+        """Watch the buffers that the modules have now, and keep what is known about them."""
+        self._norms = [m for m in modules.values() if is_normalization(m) and m.track_running_stats]
+        earlier = self._watches
+        self._watches = {}
+        self._others = {}
+        for prefix, module in modules.items():
+            for name in module._buffers.keys():  # noqa: SIM118 (TorchScript's is not a dict)
+                if not (is_normalization(module) and name in STATISTICS):
+                    key = f"{prefix}.{name}"
+                    watch = earlier.get((module, name)) or BufferWatch(module, name, key)
+                    self._watches[module, name] = watch
+                    self._others[key] = watch
+
+    def counters(self) -> dict[str, Any]:
+        """Return a copy of each buffer that is not persistent, and has turned out to be a counter."""
+        return {
+            key: watch.tensor.detach().clone()
+            for key, watch in self._others.items()
+            if watch.kind == "counter" and watch.tensor is not None
+        }
+
+    def warn_of_partial_counts(self, keys: Sequence[str], where: str, remedy: str) -> None:
+        """Warn once for each ``where`` that some `counters` are not added up over the workers."""
+        if keys and where not in self._warned:
+            self._warned.add(where)
+            log.warning(
+                f"in {where}, the buffer {keys[0]} counts only one worker's examples: {remedy}"
+            )
 
     def _statistics(self, kind: str) -> list[Any]:
         return [module._buffers[kind] for module in self._training]
@@ -93,54 +100,66 @@ class Buffers:
         self._training = [module for module in self._norms if not lazy(module.running_mean)]
         self._before = self._gather()
         for key in self._changed():
-            module, name = self._others[key]
-            tensor = module._buffers[name]
-            fits = tensor is not None and tensor.numel() <= MAX_CHANGING_ELEMENTS
-            version = tensor._version if tensor is not None else 0
-            self._known[key] = _Known(tensor, version, tensor.detach().clone() if fits else None)
+            self._others[key].remember()
 
     def _changed(self) -> list[str]:
         """Return the buffers that differ from what is known about them.
 
-        No version counter notices a write through ``.data``, so the values are compared too. All
-        comparisons are queued before the first is read, so that a GPU is waited for only once.
+        All comparisons are queued before the first is read, so that a GPU is waited for only once.
         """
-        flags = {key: self._has_changed(key) or _differs(self._known[key]) for key in self._others}
+        flags = {key: watch.has_changed() for key, watch in self._others.items()}
         return [key for key, flag in flags.items() if flag]
 
-    def _has_changed(self, key: str) -> bool:
-        module, name = self._others[key]
-        tensor, known = module._buffers[name], self._known.get(key)
-        if known is None or tensor is not known.tensor:
-            return True
-        return tensor is not None and tensor._version != known.version
+    def take_changes(self, microbatch: Microbatch) -> Any:
+        """Return a microbatch's changes to the buffers, for `apply`, and restore those at `begin`.
 
-    def take_changes(self) -> Any:
-        """Return the buffers' values after a microbatch, for `apply`, and restore those at `begin`."""
-        statistics, changed = self._gather(), {}
+        A counter's change is its increment, because the workers need not have the same count: the
+        main worker alone may have reset it.
+        """
+        statistics = self._gather()
         self._scatter(self._before)
-        for key in self._changed():
-            (module, name), (tensor, _, values) = self._others[key], self._known[key]
-            if values is None and tensor is not None:
-                raise UserError(
-                    f"the microbatches change the buffer {key}, which is too large for that"
-                )
-            changed[key] = module._buffers[name].detach().clone()
-            if tensor is not None:
-                if tensor.shape != values.shape:
-                    tensor.data = torch.empty_like(values)
-                tensor.detach().copy_(values)
-                self._known[key] = _Known(tensor, tensor._version, values)
-            module._buffers[name] = tensor
-        return statistics, changed
+        written = set(self._changed())
+        changed = {}
+        added = {}
+        undone = []
+        for key, watch in self._others.items():
+            if not watch.is_combined:
+                watch.observe(microbatch, has_changed=key in written)
+                if watch.is_combined:
+                    undone.append(key)
+            elif key in written:
+                new = watch.tensor.detach()
+                old = watch.values if watch.values is not None else torch.zeros_like(new)
+                if watch.kind == "counter" and new.shape == old.shape:
+                    added[key] = new - old.to(new.device)
+                else:
+                    changed[key] = new.clone()
+        for key in [*undone, *changed, *added]:  # only now, because modules may share a tensor
+            self._others[key].undo()
+        return statistics, changed, added
 
     def apply(self, trees: Sequence[Any]) -> None:
         """Update the buffers from the results of `take_changes` for all microbatches, in order."""
+        statistics, changes, increments = zip(*trees, strict=True)
         if self._before:
-            self._scatter(self._combined([statistics for statistics, _ in trees]))
-        for key in dict.fromkeys(key for _, changed in trees for key in changed):
-            (module, name), old = self._others[key], self._known[key].values
-            values = [changed.get(key, old) for _, changed in trees]
+            self._scatter(self._combined(statistics))
+        self._apply_changes(changes)
+        counts: dict[str, Any] = {}
+        for added in increments:
+            for key, increment in added.items():
+                count = counts.get(key, self._others[key].tensor)
+                counts[key] = (
+                    increment if count is None else count.detach() + increment.to(count.device)
+                )
+        for key, count in counts.items():
+            self._others[key].assign(count)
+        for watch in self._others.values():
+            watch.end_loop()
+
+    def _apply_changes(self, changes: Sequence[dict[str, Any]]) -> None:
+        for key in dict.fromkeys(key for changed in changes for key in changed):
+            old = self._others[key].values
+            values = [changed.get(key, old) for changed in changes]
             if old is not None:  # other workers may have other kinds of device
                 values = [value.to(old.device) for value in values]
             if old is not None and not old.dim() and old.dtype in (torch.int32, torch.int64):
@@ -151,10 +170,7 @@ class Buffers:
                     "quantization-aware training and queues of examples do, and no combination of "
                     "them is right: update it after the loop over the batch, or pass microbatches=1"
                 )
-            if old is not None and old.shape == values[0].shape:
-                module._buffers[name].detach().copy_(values[0])
-            else:
-                module._buffers[name] = values[0]
+            self._others[key].assign(values[0])
 
     def _combined(self, results: Sequence[Sequence[Any]]) -> list[Any]:
         """Return the statistics of one process that has run the microbatches in order.

@@ -144,7 +144,7 @@ class TorchGradients:
         self._fresh = []
         self._send_copied(wait=True)
         kinds = bytes(self._kinds) if microbatch.weight else bytes(len(self.sizes))
-        return kinds, self._buffers.take_changes()
+        return kinds, self._buffers.take_changes(microbatch)
 
     def offload(self, array: Any) -> Callable[[], Any]:
         """Copy a partial sum to the host, and return a function that brings it back to its device."""

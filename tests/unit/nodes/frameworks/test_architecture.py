@@ -20,7 +20,7 @@ FORBIDDEN_NAMES = re.compile(
     r"settrace|setprofile|monitoring|f_trace|f_lasti|getsource\w*|__code__|__closure__"
     r"|co_(code|names|varnames|consts)|\w+Backward\d*|AccumulateGrad|_saved_(self|other|total)\w*"
 )
-ALSO_IN_LIBRARIES = {"_buffers", "_metrics", "_optimizers", "_version"}
+ALSO_IN_LIBRARIES = {"_buffers", "_metrics", "_models", "_optimizers", "_version"}
 """The private names of libraries that one of our classes happens to have too."""
 
 

@@ -1,0 +1,125 @@
+"""A buffer that is not persistent ends as in one process if it counts, and is left alone as a cache."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+import paramserver.torch
+from nodes.frameworks.state import export_model
+from paramserver.errors import UserError
+from tests.harness.script_threads import Threads
+from tests.harness.scripts import SavingGroup, new_script, script_with
+
+BATCHES = list(torch.randn(8, 8, 4, generator=torch.Generator().manual_seed(0)))
+
+
+class Layer(nn.Linear):
+    """Calls ``update`` with itself and its input in each forward pass."""
+
+    def __init__(self, update: Any) -> None:
+        super().__init__(4, 1)
+        self.update = update
+        self.step = 0
+        self.length = 0
+        self.register_buffer("load", torch.zeros(4), persistent=False)
+        self.register_buffer("alias", self.load, persistent=False)
+        self.register_buffer("lazy", None, persistent=False)
+        self.register_buffer("positions", torch.arange(4).expand(2, -1), persistent=False)
+
+    def forward(self, x: Any) -> Any:
+        self.update(self, x)
+        return super().forward(x)
+
+
+def counts(x: Any) -> Any:
+    return x.argmax(1).bincount(minlength=4)
+
+
+COUNTERS = {
+    "in place": lambda m, x: m.load.add_(counts(x)),
+    "through data": lambda m, x: m.load.data.add_(counts(x)),
+    "replaced": lambda m, x: setattr(m, "load", m.load + counts(x)),
+    "equal in all microbatches": lambda m, x: m.load.add_(len(x)),
+    "fractions": lambda m, x: m.load.add_(x.softmax(1).sum(0)),
+    "after a warm-up": lambda m, x: m.step >= 5 and m.load.add_(counts(x)),
+    "created lazily": lambda m, x: setattr(
+        m, "lazy", counts(x) + (0 if m.lazy is None else m.lazy)
+    ),
+}
+
+
+def train(update: Any, microbatches: int = 2) -> tuple[Any, Layer]:
+    model = Layer(update)
+    run = paramserver.torch.prepare(model, microbatches=microbatches)
+    for batch in run.steps(BATCHES):
+        model.step = run.step
+        for x in batch:
+            run.backward(model(x).mean())
+    return run, model
+
+
+@pytest.mark.parametrize("microbatches", [1, 2])
+@pytest.mark.parametrize("name", COUNTERS)
+def test_a_counter_is_right_through_probes_a_resume_and_joins(
+    name: str, microbatches: int, tmp_path: Path
+) -> None:
+    def script(_: str = "") -> Any:
+        model = train(COUNTERS[name], microbatches)[1]
+        return model.load, model.lazy, model.weight.grad
+
+    plain = Layer(COUNTERS[name])
+    for plain.step, x in enumerate(BATCHES):
+        plain(x).mean().backward()
+    group = SavingGroup(tmp_path)
+    with new_script(group):
+        found = [script()]
+    with new_script(SavingGroup(start=group.saved[6])):
+        found.append(script())
+    workers = Threads(tmp_path, b=("prepare", 1), c=("step", 3)).run(script)
+    found += [worker.result() for worker in workers.values()]
+    torch.testing.assert_close(found[0], (plain.load, plain.lazy, plain.weight.grad))
+    torch.testing.assert_close(found, [found[0]] * 5, rtol=0, atol=0)
+    export_model(group.saved[-1], tmp_path / "model")
+    assert set(load_file(tmp_path / "model")) == {"weight", "bias"}
+
+
+def test_a_cache_is_built_once_and_repeated_once(caplog: pytest.LogCaptureFixture) -> None:
+    def rebuild(model: Layer, _: Any) -> None:
+        calls.append(model.step)
+        if model.length < 128 * model.step:
+            model.length = 128 * model.step
+            built.append(model.step)
+            with torch.inference_mode(model.step == 3):  # as in a validation
+                model.lazy = torch.full((model.length, model.length), -torch.inf).triu(1)
+            model.load.fill_(1)
+        assert not model.length or (len(model.lazy) == model.length and model.load.all())
+
+    calls: list[int] = []
+    built: list[int] = []
+    with new_script():
+        train(rebuild)
+    assert built == list(range(1, 8))
+    assert [calls.count(step) for step in (3, 5, 6, 7)] == [2] * 4  # the steps without checks
+    assert "the buffer" not in caplog.text
+
+
+def test_a_moving_average_is_refused() -> None:
+    with new_script(), pytest.raises(UserError, match=r"buffer Layer.load different values"):
+        train(lambda m, x: m.load.lerp_(x.mean(0), 0.001))
+
+
+def test_what_stays_one_workers_own_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with new_script():
+        train(lambda m, x: m.load.clamp_(min=x.amax(0)))
+        run, model = train(COUNTERS["in place"])
+        run.evaluate(BATCHES, model)
+    with script_with("mode=diloco"):
+        train(COUNTERS["in place"])
+    for text in ("keep rewriting", "in run.evaluate(),", "in DiLoCo,"):
+        assert caplog.text.count(f"{text} the buffer Layer.load") == 1
