@@ -174,7 +174,7 @@ def _variant(cls: type, is_union: bool) -> str:
         return ""
     fields = _fields(cls)
     for key, annotation, _ in fields:
-        if key in ("type", "kind", "op") and get_origin(annotation) is Literal:
+        if key in ("type", "kind", "op", "task") and get_origin(annotation) is Literal:
             return f"<{get_args(annotation)[0]}>"
     return f"<{fields[0][0]}>"
 
