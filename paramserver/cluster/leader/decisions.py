@@ -56,8 +56,8 @@ def decide(view: LeaderView) -> Decision:
     for name, reason in view.invalid_runs.items():
         if name not in view.outcomes:
             error = f"run {name} was rejected: invalid configuration: {reason}"
-            outcome = {"status": "failed", "error": error, "cause": UserError.__name__}
-            decision.outcomes[name] = outcome
+            cause = UserError.__name__
+            decision.outcomes[name] = {"status": "failed", "error": error, "cause": cause}
     return decision
 
 
