@@ -86,7 +86,7 @@ def expected_weights(seed: int, steps: int) -> int:
     return weights
 
 
-def export_model(state: Path, model: Path) -> None:
+def export_model(state: Path, model: Path, *, has_rows: bool) -> None:
     """Write a safetensors file without tensors, whose metadata is the state."""
     header = json.dumps({"__metadata__": {"state": state.read_text()}}).encode()
     model.write_bytes(len(header).to_bytes(8, "little") + header)
