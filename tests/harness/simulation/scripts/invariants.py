@@ -96,7 +96,13 @@ class ScriptInvariants:
 
     def check_failure(self, error: ParamserverError) -> None:
         """Check that the faults explain why ``paramserver run`` has ended with an error."""
-        if isinstance(error, UserError) and self._run.errors:
+        run = self._run
+        if isinstance(error, UserError) and run.errors:
+            return
+        # Until a run has started, it takes a worker's error for a mistake in the cluster's set-up.
+        is_disturbed = self._scenario.faults or self._scenario.lossy
+        has_failed_start = any(peer.failed_starts for peer in run.peers)
+        if is_disturbed and has_failed_start and not run.results[-1].steps:
             return
         raise InvariantViolation(f"the run has failed: {error!r}") from error
 
@@ -108,7 +114,7 @@ class ScriptInvariants:
         self._check_checkpoints()
         final = State(**TensorFile(run.output / MODEL_FILE).json_metadata("state"))
         expected = expected_weights(self._scenario.seed, steps)
-        if (final.step, final.weights) != (steps, expected):
+        if (final.step, final.weights, final.place) != (steps, expected, "step"):
             raise InvariantViolation(f"the final state is {final}, and not {expected}")
         if self._scenario.uses_main:
             self._check_main_worker()

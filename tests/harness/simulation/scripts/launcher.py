@@ -28,6 +28,7 @@ class LaunchedPeer(Member):
         options: The options of its command, with their values.
         is_launched: False for a peer that the user starts by hand whenever its host comes up.
         is_lost: True if its host never comes back.
+        failed_starts: How many of its processes could not join the cluster or find the driver.
     """
 
     def __init__(self, cluster: Cluster, name: str, *, worker: bool = False) -> None:
@@ -36,6 +37,7 @@ class LaunchedPeer(Member):
         self.down = True
         self.is_launched = True
         self.is_lost = False
+        self.failed_starts = 0
         self.options: dict[str, str] = {}
         self._loop = cluster.fabric.loop
         self._status = PeerStatus("exited")

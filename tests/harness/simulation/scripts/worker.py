@@ -25,6 +25,7 @@ from nodes.frameworks.worker.restart import Restarter
 from nodes.run.cache import private_cache
 from paramserver.base.identity import PeerId, new_identity
 from paramserver.base.waiting import cancel_and_wait
+from paramserver.base.wording import echo
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import ParamserverError
 from paramserver.peer.peer import Peer
@@ -125,6 +126,8 @@ class WorkerProcess:
         try:
             self.peer.start()
         except ParamserverError as error:
+            echo(f"paramserver: {error!r}")
+            self.member.failed_starts += 1
             return error.exit_code
         self.group = ClusterGroup(self.peer)
         self.group.code = cast("UserCode", _UneditedCode())
