@@ -1,0 +1,129 @@
+"""A script's run copes with state transfers that are slow, interrupted or behind a checkpoint."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
+
+from nodes.frameworks.state_files import StateFile
+from nodes.frameworks.worker.states import WorkerStore
+from paramserver.scheduler.dispatch.replicas import PATIENCE
+from paramserver.training import SavedState, ScriptReplica
+from tests.harness.simulation.runner import simulate_scenario
+from tests.harness.simulation.scripts.run import ScriptRun
+from tests.harness.simulation.scripts.scenario import SHARD, WORKER, ScriptScenario
+from tests.harness.simulation.scripts.script import State
+
+RECOVERY_TIMEOUT = 3.0
+STEPS = 24
+SCENARIO = ScriptScenario(
+    (SHARD, WORKER, WORKER, WORKER),
+    STEPS,
+    work=0.3,
+    min_workers=2,
+    recovery_timeout=RECOVERY_TIMEOUT,
+    in_place=False,
+    uses_main=False,
+    joins=((2.5, "peer-3"),),
+    limits=(("nodes.frameworks.state_files.RANGE_BYTES", 1),),
+)
+
+
+class Observer:
+    """Simulates `SCENARIO`, and keeps what the last worker to begin a collective has seen."""
+
+    def __init__(self) -> None:
+        self.run: ScriptRun
+        self.members = 0
+        self.step = 0
+
+    def train(self, in_last_step: Callable[[], None] = lambda: None) -> None:
+        async def before_collective(run: ScriptRun, replica: ScriptReplica, state: State) -> str:
+            self.run = run
+            self.members = len(replica.members)
+            self.step = state.step
+            if state.step == STEPS - 1:
+                in_last_step()
+            return f"step {state.step}"
+
+        with mock.patch.object(ScriptRun, "before_collective", before_collective):
+            assert simulate_scenario(SCENARIO, 0).failure is None
+        assert self.members == 3
+
+    @property
+    def is_joining(self) -> bool:
+        """True in the late worker's process, while the others wait for it."""
+        return self.members == 3 and self.run.loop.running().name == "peer-3"
+
+
+def test_a_join_does_not_wait_for_a_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    observer = Observer()
+    commit = WorkerStore.commit
+    members: list[int] = []
+
+    async def commit_late(store: WorkerStore, state: SavedState) -> None:
+        members.append(observer.members)
+        for _ in range(100):
+            if observer.step < STEPS - 1:
+                await asyncio.sleep(0.2)
+        members.append(observer.members)
+        await commit(store, state)
+
+    monkeypatch.setattr(WorkerStore, "commit", commit_late)
+    observer.train()
+    assert members[:2] == [2, 3]
+
+
+def test_a_slow_joiner_stays_and_all_copies_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    observer = Observer()
+    write = StateFile.write
+    respond = StateFile.respond
+    copies: set[StateFile] = set()
+    times: list[float] = []
+    leftovers: list[StateFile] = []
+
+    async def write_slowly(file: StateFile, index: int, content: bytes, checksum: int) -> None:
+        if observer.is_joining:
+            copies.add(file)
+            times.append(observer.run.loop.time())
+            await asyncio.sleep(2.0)
+        await write(file, index, content, checksum)
+
+    async def record_copy(file: StateFile, index: int, wait: float) -> object:
+        copies.add(file)
+        return await respond(file, index, wait)
+
+    monkeypatch.setattr(StateFile, "write", write_slowly)
+    monkeypatch.setattr(StateFile, "respond", record_copy)
+    observer.train(lambda: leftovers.extend(file for file in copies if file.path.exists()))
+    assert times[-1] - times[0] > PATIENCE * RECOVERY_TIMEOUT
+    assert not leftovers
+
+
+def test_the_death_of_the_source_costs_one_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    observer = Observer()
+    respond = StateFile.respond
+    write = StateFile.write
+    deaths: list[float] = []
+    arrivals: list[float] = []
+
+    async def die_midway(file: StateFile, index: int, wait: float) -> object:
+        if observer.members == 3 and index == 30 and not deaths:
+            deaths.append(observer.run.loop.time())
+            observer.run.crash(observer.run.loop.running().name, seconds=0.1)
+        return await respond(file, index, wait)
+
+    async def record_arrival(file: StateFile, index: int, content: bytes, checksum: int) -> None:
+        await write(file, index, content, checksum)
+        if deaths and file.is_complete and observer.run.loop.running().name == "peer-3":
+            arrivals.append(observer.run.loop.time())
+
+    monkeypatch.setattr(StateFile, "respond", die_midway)
+    monkeypatch.setattr(StateFile, "write", record_arrival)
+    observer.train()
+    assert arrivals[0] - deaths[0] < RECOVERY_TIMEOUT
+    assert observer.run.state is not None
+    assert observer.run.state["attempt"] == 1
