@@ -150,3 +150,9 @@ def test_a_client_says_once_that_it_waits_for_the_storage(
         unwind(loop)
         loop.close()
     assert capsys.readouterr().err.count("s for the cluster's storage") == 1
+
+
+def test_a_model_of_many_parts_is_downloaded_intact(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("client", "writer"):
+        monkeypatch.setattr(f"paramserver.training.detached.{module}.PART_BYTES", 50)
+    assert simulate(0, detached=True).failure is None
