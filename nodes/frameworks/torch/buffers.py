@@ -121,12 +121,10 @@ class Buffers:
         written = set(self._changed())
         changed = {}
         added = {}
-        undone = []
+        observed = [key for key, watch in self._others.items() if not watch.is_combined]
         for key, watch in self._others.items():
             if not watch.is_combined:
                 watch.observe(microbatch, has_changed=key in written)
-                if watch.is_combined:
-                    undone.append(key)
             elif key in written:
                 new = watch.tensor.detach()
                 old = watch.values if watch.values is not None else torch.zeros_like(new)
@@ -134,7 +132,8 @@ class Buffers:
                     added[key] = new - old.to(new.device)
                 else:
                     changed[key] = new.clone()
-        for key in [*undone, *changed, *added]:  # only now, because modules may share a tensor
+        classified = [key for key in observed if self._others[key].is_combined]
+        for key in [*classified, *changed, *added]:  # only now, because modules may share a tensor
             self._others[key].undo()
         return statistics, changed, added
 
