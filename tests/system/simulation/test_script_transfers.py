@@ -63,6 +63,7 @@ def test_a_join_does_not_wait_for_a_checkpoint(monkeypatch: pytest.MonkeyPatch) 
     observer = Observer()
     commit = WorkerStore.commit
     members: list[int] = []
+    steps: list[int] = []
 
     async def commit_late(store: WorkerStore, state: SavedState) -> None:
         members.append(observer.members)
@@ -70,11 +71,13 @@ def test_a_join_does_not_wait_for_a_checkpoint(monkeypatch: pytest.MonkeyPatch) 
             if observer.step < STEPS - 1:
                 await asyncio.sleep(0.2)
         members.append(observer.members)
+        steps.append(observer.step)
         await commit(store, state)
 
     monkeypatch.setattr(WorkerStore, "commit", commit_late)
     observer.train()
     assert members[:2] == [2, 3]
+    assert steps[0] == STEPS - 1, "the run has trained on during the first upload"
 
 
 def test_a_slow_joiner_stays_and_all_copies_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
