@@ -36,9 +36,13 @@ class Tick:
 
     ``starved`` is True while the leader gives the run no worker. The run does not fail for lack of
     workers during that time.
+
+    ``shards_in_doubt`` is True unless all shards of the run have just responded to probes. A worker
+    that makes no progress may then be waiting for a dead shard; see `Run.has_stalled_worker`.
     """
 
     starved: bool = False
+    shards_in_doubt: bool = False
 
 
 @message(3501)
@@ -66,7 +70,7 @@ class Suspected:
 
 @message(3504)
 class CutOff:
-    """A worker cannot connect to the primary ``shard``, which other workers can."""
+    """A worker cannot connect to ``shard``, a primary or a reducer that the scheduler reaches."""
 
     worker: str
     incarnation: int

@@ -78,6 +78,8 @@ class Run(ABC):
         review_due: Time of the next review of the run's speed.
         reviewed_step: The step at which the shares were last reviewed.
         has_adapted: Whether a review has changed the number of microbatches in this attempt.
+        has_stalled_worker: Whether the last tick has spared a worker that makes no progress, because
+            the shards were in doubt. The service then probes them, and ticks again if they all respond.
         stop_reason: Why the user stopped the run.
         snapshot: The result of `progress` that was saved for the last checkpoint request.
     """
@@ -102,6 +104,7 @@ class Run(ABC):
     review_due: float = 0.0
     reviewed_step: int = 0
     has_adapted: bool = False
+    has_stalled_worker: bool = False
     stop_reason: str | None = None
     snapshot: dict[str, Any] | None = None
 

@@ -22,7 +22,6 @@ from paramserver.base import (
     PeerId,
 )
 from paramserver.cluster import MapView, Member, has_exited
-from paramserver.cluster.messages import Probe
 from paramserver.errors import Evicted, NotReady, ParamserverError, WrongAttempt
 from paramserver.rpc import (
     ConnectionPool,
@@ -82,6 +81,7 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.evictions import Evictions
 from paramserver.scheduler.serving.long_poll import LongPolls, Reply
+from paramserver.scheduler.serving.probes import ShardProbes, responds
 from paramserver.scheduler.state.journal import MAX_EVENTS
 
 log = logging.getLogger(__name__)
@@ -145,6 +145,7 @@ class SchedulerService:
         self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
         self._view = view
+        self._probes = ShardProbes(pool, clock, spec.timeout)
         self._max_wait = LONG_POLL_FRACTION * spec.timeout
         self._watched: dict[tuple[Requester, PeerId], Callable[[], None]] = {}
         self._driver_deadline = self._active_clock.read(clock()) + spec.recovery_timeout
@@ -306,14 +307,8 @@ class SchedulerService:
 
     async def _probe(self, peer: Member) -> None:
         """Treat a worker as disconnected unless its peer responds to a probe."""
-        try:
-            result = await self._pool.request(peer.address, Probe(), timeout=PROBE_INTERVAL)
-        except ParamserverError as error:
-            log.debug("%s did not respond to a probe: %s", peer.id, error)
-        else:
-            if PeerId(result.name, result.incarnation) == peer.id:
-                return
-        self.handle(Disconnected(*peer.id))
+        if not await responds(self._pool, peer, PROBE_INTERVAL):
+            self.handle(Disconnected(*peer.id))
 
     async def monitor_workers(self) -> None:
         """Check timeouts periodically and fence off evicted workers, until cancelled."""
@@ -322,34 +317,70 @@ class SchedulerService:
                 group.create_task(self._evictions.run())
                 group.create_task(self._probe_disconnected(group))
                 group.create_task(self._evict_cut_off())
+                probing: asyncio.Task[None] | None = None
                 while True:
-                    self.handle(Tick(self._withheld is not None))
+                    self._tick(shards_in_doubt=True)
+                    is_stalled = self.run.has_stalled_worker and not self.run.finished
+                    if is_stalled and (probing is None or probing.done()):
+                        probing = group.create_task(self._evict_stalled())
                     await asyncio.sleep(self._tick_interval)
         finally:
             for unwatch in self._watched.values():  # a connection outlives the runs it serves
                 unwatch()
             self._watched.clear()
 
+    def _tick(self, *, shards_in_doubt: bool) -> None:
+        self.handle(Tick(starved=self._withheld is not None, shards_in_doubt=shards_in_doubt))
+
+    def _shards(self, *, with_backups: bool) -> set[Member]:
+        """Return the run's reducers and primaries, and optionally the backups that a push waits for."""
+        shards = set(self._view.map.reducers(self.spec.name))
+        for chain in self._view.map.chains_of_run(self.spec.name):
+            shards.update(chain.members if with_backups else chain.members[:1])
+        return shards
+
+    async def _evict_stalled(self) -> None:
+        """Let the run evict the workers that make no progress, unless a shard may be the cause.
+
+        The shards are probed twice. If one of them has just been replaced, the pause in between lets
+        the workers resume and report that.
+        """
+        shards = self._shards(with_backups=True)
+        if await self._probes.find_alive(shards) != shards:
+            return
+        await asyncio.sleep(self.spec.heartbeat_interval)
+        if await self._probes.find_alive(shards) == shards == self._shards(with_backups=True):
+            self._tick(shards_in_doubt=False)
+
     async def _evict_cut_off(self) -> None:
-        """Evict the workers that cannot connect to a primary, so that no other waits for them.
+        """Evict the workers that cannot connect to a live primary or reducer, so that nobody waits.
 
         Both ends of a broken link report it, and the leader then moves the slices off one of them; see
         `paramserver.cluster.leader.partitions`. That helps the workers at the other end, so a worker is
         evicted only if a second check finds the same. If all workers are cut off, none is evicted.
         """
-        found: list[CutOff] = []
+        earlier: list[CutOff] = []
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            workers, earlier = self.run.workers.enabled, found
-            links = [(w.id, shard) for w in workers for shard in self._unreachable_from(w.id.name)]
-            chains = self._view.map.chains_of_run(self.spec.name) if links else []
-            primaries = {chain.members[0].name for chain in chains}
-            shards = {peer: shard for peer, shard in links if shard in primaries}
-            found = [CutOff(*peer, shard) for peer, shard in shards.items()]
-            if len(found) < len(workers) and not self.run.finished:
+            alive = await self._probes.find_alive({shard for _, shard in self._broken_links()})
+            # The links are read again, because the map or a report may have changed during the probes.
+            links = self._broken_links()
+            found = [CutOff(*peer, shard.name) for peer, shard in links if shard in alive]
+            is_everyone = len({peer for peer, _ in links}) == self.run.workers.enabled_count
+            if not is_everyone and not self.run.finished:
                 for event in found:
                     if event in earlier:
                         self.handle(event)
+            earlier = found
+
+    def _broken_links(self) -> list[tuple[PeerId, Member]]:
+        """Return each enabled worker with each primary or reducer that it cannot connect to."""
+        workers = [worker.id for worker in self.run.workers.enabled]
+        links = [(peer, name) for peer in workers for name in self._unreachable_from(peer.name)]
+        if not links:
+            return []
+        shards = {shard.name: shard for shard in self._shards(with_backups=False)}
+        return [(peer, shards[name]) for peer, name in links if name in shards]
 
     async def _probe_disconnected(self, group: asyncio.TaskGroup) -> None:
         """Evict each disconnected worker without a grace period if its process has exited.
@@ -367,7 +398,7 @@ class SchedulerService:
                     if (worker := self.run.workers.active.get(peer)) and not worker.disconnected_at:
                         self.handle(Disconnected(*peer))
                     self.handle(Suspected(*peer))
-                    self.handle(Tick())
+                    self._tick(shards_in_doubt=True)
                     break
                 await asyncio.sleep(self._tick_interval)
                 if any(peer == connected for _, connected in self._watched):

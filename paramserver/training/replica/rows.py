@@ -78,7 +78,12 @@ class ReplicaRows:
             raise TryAgain(f"the other workers have gone on from step {step} without this one")
 
     async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Await ``work`` through failovers, until the session ends or ``recovery_timeout`` is over."""
+        """Await ``work`` through failovers, until the session ends or it has failed for too long.
+
+        The leader waits ``recovery_timeout`` for a lost slice, from the time at which it notices the
+        loss. A worker waits longer, because giving up costs its state, and the slice may still return.
+        """
+        patience = 2 * self._session.spec.recovery_timeout + self._session.spec.timeout
         session, backoff, result = self._session, Backoff(), list[T]()
 
         async def run() -> None:
@@ -87,7 +92,7 @@ class ReplicaRows:
                 try:
                     result.append(await work())
                 except TRANSIENT_ERRORS:
-                    deadline = deadline or session.clock() + session.spec.recovery_timeout
+                    deadline = deadline or session.clock() + patience
                     if session.clock() > deadline:
                         raise
                     await backoff.sleep()

@@ -99,7 +99,7 @@ def _tick(run: ScriptRun, tick: Tick, now: float) -> None:
     """Check all timeouts: evict dead and hung workers, fail an empty run, and review the shares."""
     if run.finished:
         return
-    membership.tick(run, now)
+    membership.tick(run, now, shards_in_doubt=tick.shards_in_doubt)
     fail_without_workers(run, tick, now)
     record_stragglers(run, now)
     review_speed(run, now)

@@ -236,14 +236,23 @@ def _lose(run: ScriptRun, error: str, now: float) -> None:
     run.fail(SlicesLost(error), now)
 
 
-def tick(run: ScriptRun, now: float) -> None:
+def tick(run: ScriptRun, now: float, *, shards_in_doubt: bool) -> None:
     """Check the timeouts of a script's run.
 
     Call this periodically. It evicts dead or hung workers, and ends an overlong wait for a new main
     worker.
     """
     succession.review_vacancy(run, now)
-    evictions = dict(_dead(run, now)) or dict(_hung(run, now))
+    run.has_stalled_worker = False
+    evictions = dict(_dead(run, now))
+    if not evictions:
+        hung = dict(_hung(run, now))
+        if (
+            shards_in_doubt
+        ):  # they may be waiting for a dead reducer, or for the rows of a dead shard
+            run.has_stalled_worker = bool(hung)
+        else:
+            evictions = hung
     for peer, reason in evictions.items():
         run.evict(peer, reason, now)
 

@@ -63,7 +63,7 @@ class ScriptRun(Run):
         """Return the run's `SavedScriptProgress` as JSON-compatible values."""
         return SavedScriptProgress(
             **vars(self._save_shared(now)),
-            **vars(SavedScriptTotals.of(self.statistics)),
+            **vars(SavedScriptTotals.of_reports(self.statistics)),
             batch_size=self.batch_size,
         ).to_dict()
 

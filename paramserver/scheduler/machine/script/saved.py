@@ -25,7 +25,7 @@ class SavedScriptTotals:
     last_validation: BoundedValidation | None
 
     @staticmethod
-    def of(totals: ScriptTotals) -> SavedScriptTotals:
+    def of_reports(totals: ScriptTotals) -> SavedScriptTotals:
         """Return the stored form of ``totals``."""
         return SavedScriptTotals(
             reported_rate=totals.reported_rate,

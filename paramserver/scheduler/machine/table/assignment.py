@@ -110,11 +110,13 @@ def postpone_calibration(worker: Worker, now: float) -> None:
     worker.calibrate_at = now + min(interval, MAX_CALIBRATION_INTERVAL)
 
 
-def reassign(run: TableRun, now: float) -> dict[PeerId, str]:
+def reassign(run: TableRun, now: float, *, shards_in_doubt: bool = False) -> dict[PeerId, str]:
     """Give the tasks of workers that are overdue to other workers, if any worker is idle.
 
-    The result maps each worker that was newly found to be a straggler to the reason.
+    The result maps each worker that was newly found to be a straggler to the reason. With
+    `shards_in_doubt`, no worker is evicted; see `Tick`.
     """
+    run.has_stalled_worker = False
     if run.in_bsp and run.idle:
         run.needs_scheduling = True  # a calibration may be due
     workers = [worker for worker in run.workers.active.values() if worker.straggling is None]
@@ -129,6 +131,9 @@ def reassign(run: TableRun, now: float) -> dict[PeerId, str]:
         if error is None and worker.transferred_at is not None:
             elapsed = min(elapsed, now - worker.transferred_at)
         if elapsed > (timeout if error is None else run.spec.timeout):
+            if shards_in_doubt and _evicts_stragglers(run):
+                run.has_stalled_worker = True
+                continue
             reasons[worker.id] = f"no progress for {elapsed:.1f} s{f': {error}' if error else ''}"
             # The worker may just be slow: allow more time next time, so it eventually finishes.
             run.workers.task_seconds[worker.id.name] = elapsed
@@ -182,8 +187,12 @@ def _task_timeout(run: TableRun) -> float:
     return max(run.spec.timeout, STRAGGLER_FACTOR * slowest)
 
 
+def _evicts_stragglers(run: TableRun) -> bool:
+    return run.phase is Phase.TRAIN and not run.in_bsp
+
+
 def _mark_straggler(run: TableRun, worker: Worker, reason: str, now: float) -> None:
-    if run.phase is Phase.TRAIN and not run.in_bsp:
+    if _evicts_stragglers(run):
         run.evict(worker.id, reason, now)
         return
     worker.straggling = reason

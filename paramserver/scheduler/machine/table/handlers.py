@@ -162,7 +162,7 @@ def _tick(run: TableRun, tick: Tick, now: float) -> None:
     for peer, reason in run.workers.timed_out(now):
         run.evict(peer, reason, now)
     fail_without_workers(run, tick, now)
-    assignment.reassign(run, now)
+    assignment.reassign(run, now, shards_in_doubt=tick.shards_in_doubt)
     record_stragglers(run, now)
     review_speed(run, now)
 

@@ -483,7 +483,7 @@ class TableRun(Run):
         stopping = self.early_stopping
         # Until the best model is saved, a resumed run must repeat the validation that found it.
         history = stopping.history if self.evaluations.pending_best is None else stopping.previous
-        totals = SavedPushTotals.of(self.statistics)
+        totals = SavedPushTotals.of_pushes(self.statistics)
         if self.spec.diloco is not None:  # as if all workers were lost now
             held = [one for worker in self.workers.active.values() for one in worker.training]
             totals.repeated_examples += sum(len(one.remaining) for one in held)

@@ -151,7 +151,7 @@ class SavedPushTotals:
     pushes: Annotated[list[Count], Field(min_length=3, max_length=3)]
 
     @staticmethod
-    def of(totals: PushTotals) -> SavedPushTotals:
+    def of_pushes(totals: PushTotals) -> SavedPushTotals:
         """Return the stored form of ``totals``."""
         return SavedPushTotals(
             repeated_examples=totals.repeated_examples,

@@ -60,7 +60,7 @@ from tests.harness.runs import report, results_for, spec, waits_at
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
-STATES = 30, "ecd5181ade70ca277967c4359dc6e87f598a3157f3f81540e8a4a2743dc28c51"
+STATES = 30, "88d629f0f692e8077dc71d8af0a0fcc7089e7b462a51fd7344621acc79ba8eda"
 """The protocol version and the SHA-256 of all final states. Adding a scenario changes it too."""
 
 
