@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.frameworks.messages import CommitState, RegisterState
 from nodes.frameworks.project.messages import PutBatch, ReturnFiles
 from paramserver.scheduler.messages import AwaitPlan, Report
+from paramserver.shard.reducer.messages import AwaitTotal, Contribute, RestoreTotal
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
 if TYPE_CHECKING:
@@ -18,8 +19,12 @@ if TYPE_CHECKING:
 
 MAX_FREEZE = 12.0
 """The seconds after which the worker wakes up even without a successor."""
+REVEALING = (AwaitPlan, Report, AwaitTotal, Contribute, RestoreTotal)
+"""The requests whose replies would tell the worker that it was evicted."""
 NEWS_DELAY = 1.0
-"""The seconds by which its requests to the scheduler are delayed, whose replies would stop it."""
+"""The seconds by which they are delayed after it has woken up."""
+SLOW_DISK = 0.05
+"""The most seconds per call of the driver's disk meanwhile, so that the two workers' commits overlap."""
 
 
 class Deposition:
@@ -28,7 +33,7 @@ class Deposition:
     def __init__(self, run: ScriptRun, worker: WorkerProcess) -> None:
         self._run = run
         self._worker = worker
-        kinds: list[type] = [RegisterState, CommitState]
+        kinds: list[type] = [RegisterState, RegisterState, CommitState]
         if not run.scenario.in_place:
             kinds += [ReturnFiles, PutBatch]
         self._kind = run.loop.random.choice(kinds)
@@ -53,7 +58,7 @@ class Deposition:
             self._has_frozen = True
             self._run.disturb(self._freeze())
             await self._is_overtaken.wait()
-        elif isinstance(message, AwaitPlan | Report) and self._has_frozen:
+        elif isinstance(message, REVEALING) and self._has_frozen:
             await self._may_hear.wait()
         return await send(address, message, *args, **options)
 
@@ -63,7 +68,8 @@ class Deposition:
         process = self._worker.member.process
         run.cluster.record(f"fault: {name} freezes before {self._kind.__name__}")
         run.loop.freeze(process)
-        run.cluster.fabric.cut(name, "host")
+        for other in (run.cluster.host, *run.peers):
+            run.cluster.fabric.cut(name, other.name)
         run.cluster.fabric.request_hooks.append(self._on_request)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._is_overtaken.wait(), MAX_FREEZE)
@@ -71,7 +77,9 @@ class Deposition:
         run.cluster.record(f"fault ended: {name} wakes up")
         self._is_overtaken.set()
         run.loop.thaw(process)
+        run.cluster.host.process.disk = SLOW_DISK
         await asyncio.sleep(NEWS_DELAY)
+        run.cluster.host.process.disk = run.cluster.disk
         self._may_hear.set()
 
     def _on_request(self, request: object) -> None:
