@@ -11,6 +11,7 @@ from paramserver.base import (
 )
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import (
+    Fenced,
     SlicesLost,
     TryAgain,
 )
@@ -47,6 +48,7 @@ class ScriptDriver(BaseDriver):
         super().__init__(plan, spec, peer, output, listener, poll_peers)
         self._commit: asyncio.Task[None] | None = None  # of the latest state
         self._committing = asyncio.Lock()
+        self._position = (0, False)  # of the newest state; see `_advance_to`
 
     async def commit_state(self, file: Path, step: int, outcome: Outcome | None) -> None:
         """Commit the state that a script has saved after ``step`` steps as the run's next checkpoint.
@@ -61,9 +63,11 @@ class ScriptDriver(BaseDriver):
 
         Raises:
             TryAgain: The attempt has ended, or its scheduler is unreachable.
+            Fenced: The attempt already has a later state.
             LockLost: Another driver has taken over the run's checkpoints.
         """
         async with self._committing:
+            self._advance_to(step, outcome)
             ending = None
             if self._saver is not None and outcome in ("done", "stopped"):
                 ending = await self._saver.fetch_ending(outcome, self._final_timeout)
@@ -73,6 +77,19 @@ class ScriptDriver(BaseDriver):
                 if not commit.cancelled():
                     return commit.result()
         raise TryAgain(f"attempt {self._spec.attempt} of run {self._spec.name} has ended")
+
+    def _advance_to(self, step: int, outcome: Outcome | None) -> None:
+        """Record where in the script a state was saved, or raise `Fenced` if the newest one is later.
+
+        A source that was evicted may not know that yet. For example, it freezes with the state of step
+        40, and sends that just after its successor has sent the final one. The model would be exported
+        from the state that arrived last. The step alone does not order two states, because the code
+        after the last loop may change the weights too.
+        """
+        position = (step, outcome in ("done", "lost"))
+        if position < self._position:
+            raise Fenced(f"run {self._spec.name} has a later state than this one of step {step}")
+        self._position = position
 
     async def _drive(self, result: Result) -> None:
         saver = ScriptSaver(self.plan, self._spec, self._peer, self.output)

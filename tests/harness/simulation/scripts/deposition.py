@@ -8,8 +8,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodes.frameworks.messages import CommitState, RegisterState
-from nodes.frameworks.project.messages import PutBatch, ReturnFiles
+from nodes.frameworks.messages import CommitState
 from paramserver.scheduler.messages import AwaitPlan, Report
 from paramserver.shard.reducer.messages import AwaitTotal, Contribute, RestoreTotal
 from tests.harness.simulation.scripts.worker import WorkerProcess
@@ -24,20 +23,17 @@ REVEALING = (AwaitPlan, Report, AwaitTotal, Contribute, RestoreTotal)
 NEWS_DELAY = 1.0
 """The seconds by which they are delayed after it has woken up."""
 SLOW_DISK = 0.05
-"""The most seconds per call of the driver's disk meanwhile, so that the two workers' commits overlap."""
+"""The most seconds per call of the driver's disk meanwhile, so that two commits overlap."""
 
 
 class Deposition:
-    """Freezes the main worker ``worker`` just before its next request of a random kind."""
+    """Freezes the main worker ``worker`` just before its next request of the scenario's kind."""
 
     def __init__(self, run: ScriptRun, worker: WorkerProcess) -> None:
         self._run = run
         self._worker = worker
-        kinds: list[type] = [RegisterState, RegisterState, CommitState]
-        if not run.scenario.in_place:
-            kinds += [ReturnFiles, PutBatch]
-        self._kind = run.loop.random.choice(kinds)
-        self._awaits_last_state = run.loop.random.random() < 0.5
+        self._kind = run.scenario.deposed_before
+        self._awaits_last_state = run.scenario.wakes_at_end
         self._has_frozen = False
         self._is_overtaken = asyncio.Event()
         self._may_hear = asyncio.Event()

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from nodes.frameworks.messages import CommitState, ReadState, StateLocation
-from nodes.frameworks.project.messages import ReturnFiles
+from nodes.frameworks.project.messages import PutBatch, ReturnFiles
 from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, has_checkpoints, load_latest
 from paramserver.checkpoint.tensor_files import TensorFile
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import Fenced, ParamserverError, UserError
+from paramserver.rpc.wire.messages import Failure
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.script import LATEST_FILE, State, expected_weights
@@ -61,6 +62,8 @@ class ScriptInvariants:
     def on_reply(self, server: Process, request: object, reply: object) -> None:
         """Check what a request has done to the user's files, and count the routes of the states."""
         events = self._run.events
+        if isinstance(request, ReturnFiles | PutBatch | CommitState) and isinstance(reply, Failure):
+            events["fenced requests"] += reply.code == Fenced.__name__
         if isinstance(request, ReturnFiles):
             self._check_returned_file()
         elif isinstance(request, CommitState):
@@ -112,6 +115,8 @@ class ScriptInvariants:
         steps = self._scenario.steps
         epochs = steps // STEPS_PER_EPOCH
         self._check_checkpoints()
+        if not (run.output / MODEL_FILE).exists():
+            raise InvariantViolation("the run is done, but has no model")
         final = State(**TensorFile(run.output / MODEL_FILE).json_metadata("state"))
         expected = expected_weights(self._scenario.seed, steps)
         if (final.step, final.weights, final.place) != (steps, expected, "step"):

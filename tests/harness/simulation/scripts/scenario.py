@@ -7,6 +7,8 @@ from random import Random
 from typing import Literal, NamedTuple
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.messages import CommitState, RegisterState
+from nodes.frameworks.project.messages import PutBatch, ReturnFiles
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.scheduler.messages import Place
@@ -69,6 +71,8 @@ class ScriptScenario:
         kills_source_at: The first worker that serves this range of a state dies as it does so.
         firewall: What happens to connections between workers, if they are not allowed.
         deposes_main_in: The step from which the main worker may freeze; see `Deposition`.
+        deposed_before: The request before which it freezes.
+        wakes_at_end: True if it wakes up at the last checkpoint, instead of at the next one.
         losses: The losses of whole hosts, in the order of their steps.
         interrupts: The step in which a shard dies when only some replicas have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
@@ -97,6 +101,8 @@ class ScriptScenario:
     kills_source_at: int | None = None
     firewall: Literal["refuse", "drop"] | None = None
     deposes_main_in: int | None = None
+    deposed_before: type = RegisterState
+    wakes_at_end: bool = False
     losses: tuple[HostLoss, ...] = ()
     speeds: tuple[int, ...] = ()
     slow: float = 0.0
@@ -179,7 +185,16 @@ class ScriptScenario:
         if rng.random() < 0.25:
             scenario = replace(scenario, claims_main=True, kills_claimant=rng.random() < 0.3)
         elif self.members.count(WORKER) > 1 and not self.main_setup and rng.random() < 0.4:
-            scenario = replace(scenario, deposes_main_in=rng.randrange(1, 3), work=0.2)
+            requests: list[type] = [RegisterState, RegisterState, CommitState]
+            if not self.in_place:
+                requests += [ReturnFiles, ReturnFiles, PutBatch]
+            scenario = replace(
+                scenario,
+                work=0.2,
+                deposes_main_in=rng.randrange(1, 3),
+                deposed_before=rng.choice(requests),
+                wakes_at_end=rng.random() < 0.5,
+            )
         return replace(scenario, has_rows=rng.random() < 0.08)
 
     @classmethod

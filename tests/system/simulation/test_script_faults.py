@@ -1,0 +1,52 @@
+"""A script's run outlasts lost hosts and a deposed main worker.
+
+The simulator's invariants check the outcome. Each test makes sure that its fault has struck.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import combinations
+from typing import Any
+
+import pytest
+
+from nodes.frameworks.messages import RegisterState
+from nodes.frameworks.project.messages import ReturnFiles
+from tests.harness.simulation.runner import simulate_scenario
+from tests.harness.simulation.scripts.scenario import SHARD, WORKER, HostLoss, ScriptScenario
+
+
+def events_of(hosts: str, **changes: Any) -> dict[str, int]:
+    """Simulate a shard and a worker on each host, which has a letter as its name."""
+    scenario = ScriptScenario(
+        (SHARD, WORKER) * len(hosts),
+        steps=8,
+        work=0.2,
+        min_workers=len(hosts),
+        in_place=False,
+        hosts=tuple(sorted(2 * hosts)),
+        limits=(),
+    )
+    result = simulate_scenario(replace(scenario, **changes), 0)
+    assert result.failure is None, result.failure
+    return result.events
+
+
+@pytest.mark.parametrize("is_silent", [False, True], ids=["kill", "power loss"])
+@pytest.mark.parametrize("lost", [*combinations("abc", 2)], ids="".join)
+def test_any_one_host_carries_the_run_on(lost: tuple[str, ...], is_silent: bool) -> None:
+    events = events_of("abc", uses_main=False, losses=(HostLoss(5, 0.02, lost, is_silent),))
+    assert events["harmless losses"] == 1
+
+
+def test_run_that_has_lost_a_slice_resumes_with_the_remaining_host() -> None:
+    loss = HostLoss(7, 0.02, ("a",), is_silent=True)
+    events = events_of("ab", has_rows=True, replicas=1, recovery_timeout=5.0, losses=(loss,))
+    assert (events["losses of a slice"], events["resumes"]) == (1, 1)
+
+
+@pytest.mark.parametrize(("request_", "at_end"), [(RegisterState, True), (ReturnFiles, False)])
+def test_deposed_main_worker_is_fenced(request_: type, at_end: bool) -> None:
+    events = events_of("ab", deposes_main_in=2, deposed_before=request_, wakes_at_end=at_end)
+    assert events["fenced requests"]
