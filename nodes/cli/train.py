@@ -22,11 +22,12 @@ from nodes.builtin import (
 )
 from nodes.cli import options
 from nodes.run import AUTO, check_no_counts, finished_result, resume_source
-from paramserver.base import echo, format_rate, only_warnings, pluralize, run_loop
+from paramserver.base import echo, format_rate, join_first, only_warnings, pluralize, run_loop
 from paramserver.checkpoint import BEST_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressDisplay, ProgressMode, in_terminal, open_progress
+from paramserver.scheduler import describe_gaps
 from paramserver.training import Result, read_validation
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
@@ -294,6 +295,11 @@ def _print_result(result: Result) -> None:
             print(f"no model; output: {result.output}")
         if result.resume is not None:
             print(f"resume with: {result.resume}")
+    if result.main_gaps:
+        print(describe_gaps(result.main_gaps))
+    if result.interrupted_files:
+        names = join_first(result.interrupted_files)
+        print(f"warning: what a lost main worker has written may be missing from {names}")
     if result.approximation is not None:
         print(result.approximation)
     if result.bottleneck is not None:

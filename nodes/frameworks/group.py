@@ -145,6 +145,26 @@ class Group(Protocol):
         From now on, the main worker's successor is a process that starts the script as the main worker.
         """
 
+    def note_main_code(self, *, has_variables: bool = False) -> None:
+        """Report that the script is at code that only the main worker runs, without blocking.
+
+        If that worker is lost before the code is known to be complete, the run's result names the step.
+        With ``has_variables``, the code is incomplete until `note_variables_shared`.
+        """
+
+    def note_variables_shared(self) -> None:
+        """Report that this worker has the main worker's variables, without blocking."""
+
+    def request_meetings(self) -> None:
+        """Make `meets` true from the next collective on, unless the run prefers speed."""
+
+    @property
+    def meets(self) -> bool:
+        """True if the workers should make a collective at the end of this step. All agree on it."""
+
+    def return_files(self) -> None:
+        """Wait until the driver has the closed files of the main worker, if this is that worker."""
+
     def roll_back(self, reason: str) -> NoReturn:
         """End the attempt, so that the run returns to its last checkpoint. All workers call this."""
 
@@ -199,6 +219,7 @@ class LocalGroup:
     members: Sequence[str] = (name,)
     merged: Sequence[int] = ()
     settings: Any = None
+    meets = False
 
     def share(self, parts: int) -> Sequence[int]:
         """Return all parts."""
@@ -222,6 +243,7 @@ class LocalGroup:
         pass
 
     join = arrive = confirm = require_main_setup = boundary = at_exit = _ignore
+    note_main_code = note_variables_shared = request_meetings = return_files = _ignore
     report_step = report_epoch = report_metrics = report_length = _ignore
 
 

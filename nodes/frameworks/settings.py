@@ -59,6 +59,9 @@ class ScriptConfig(RunSettings):
             each worker takes steps by itself, and the workers merge their changes in rounds.
         seed: Seeds the global generators of Python, NumPy and PyTorch before the script starts, and
             the random numbers of each microbatch.
+        wait_for_main: Whether the workers wait for the main worker, and for its successor if it is
+            lost. With `false`, they train on and skip the code under `is_main`, at most until the last
+            step of their loop. The result names those steps.
         train: Microbatches, local steps, compression and restarts.
         diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
@@ -72,9 +75,11 @@ class ScriptConfig(RunSettings):
     """
 
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|project\."
+    MUTABLE_KEYS: ClassVar[str] = rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$"
 
     mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
+    wait_for_main: bool = True
     project: ProjectConfig = Field(default_factory=ProjectConfig)
 
     @property

@@ -88,6 +88,7 @@ class ScriptTask:
             microbatches=microbatches,
             compression=settings.train.build_compression(),
             uses_diloco=settings.mode == "diloco",
+            waits_for_main=settings.wait_for_main,
             timeout=settings.cluster.timeout,
             recovery_timeout=settings.cluster.recovery_timeout,
             recipe={

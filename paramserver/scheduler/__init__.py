@@ -42,5 +42,6 @@ if TYPE_CHECKING:
         epoch_ends,
     )
     from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
+    from paramserver.scheduler.state.gaps import Gap, describe_gaps, merge_gaps
 else:
     __getattr__ = lazy_exports(__name__)

@@ -25,6 +25,7 @@ from paramserver.config import (
 )
 from paramserver.rpc import RequestMessage, message
 from paramserver.scheduler.run_document import RunDocument, Validation
+from paramserver.scheduler.state.gaps import MAX_GAPS
 
 Increment = Annotated[int, Field(ge=0, le=1 << 40)]
 """A count that a worker reports, bounded so that the run's totals stay valid."""
@@ -321,6 +322,8 @@ class ReplicaPlan(NamedTuple):
             is confirmed, and otherwise the oldest member.
         hold: If set, the members must wait at this kind of boundary until a later plan lets them go on.
         restarting: The member that must start its script again, in order to become the main worker.
+        awaits_main: True if the members must take no further step until there is a main worker.
+        main_left_at: The step before which a main worker has last left gracefully, with its work done.
     """
 
     generation: Increment
@@ -330,11 +333,20 @@ class ReplicaPlan(NamedTuple):
     source: PeerId | None = None
     hold: Place | None = None
     restarting: PeerId | None = None
+    awaits_main: bool = False
+    main_left_at: Increment | None = None
 
     @property
     def microbatches(self) -> int:
         """The number of microbatches per step."""
         return sum(self.shares)
+
+    def holds_at(self, place: Place) -> bool:
+        """Return True if the members must wait for a later plan at a boundary of this kind.
+
+        No checkpoint can be saved at the start of an epoch, so only ``hold`` keeps them there.
+        """
+        return place == self.hold or (self.awaits_main and place != "epoch_start")
 
 
 MAX_RECORDS = 512
@@ -387,6 +399,23 @@ class ScriptRecord(NamedTuple):
         return size
 
 
+class RoleNote(NamedTuple):
+    """The part of a `CheckIn` that concerns the main worker's role.
+
+    Attributes:
+        is_main: True if the worker has come here as the main worker.
+        returned_before: If the main worker returns its files to the driver, the step before which all
+            have arrived.
+        is_leaving: True if the main worker leaves at the next boundary.
+        wants_meetings: True if the workers should wait for the main worker at the end of each step.
+    """
+
+    is_main: bool = False
+    returned_before: Increment | None = None
+    is_leaving: bool = False
+    wants_meetings: bool = False
+
+
 class ReplicaProgress(NamedTuple):
     """The part of a `Report` that tells the scheduler how far a script's worker is, and what it does.
 
@@ -415,6 +444,7 @@ class ReplicaProgress(NamedTuple):
         skipped_setup: True if its script has skipped set-up code that only the main worker runs.
         restart_obstacle: Why it cannot restart as `ReplicaPlan.restarting` asks, such as an edit to the
             script's code.
+        main_gaps: The steps in which it has skipped code that no main worker may have completed.
     """
 
     generation: Increment
@@ -440,6 +470,7 @@ class ReplicaProgress(NamedTuple):
     holding: Place | None = None
     skipped_setup: bool = False
     restart_obstacle: str | None = None
+    main_gaps: Annotated[list[tuple[Increment, Increment]], Field(max_length=MAX_GAPS)] = []  # noqa: RUF012
 
 
 @message(3008)
@@ -450,11 +481,13 @@ class CheckIn:
         rank: The worker's index in the adopted plan.
         note: The bytes that this worker shares with all others, who find them in `Total.workers`.
         plan: A newer plan, if it knows one. All workers adopt the newest at their next boundary.
+        role: What it says about the main worker's role.
     """
 
     rank: Increment
     note: bytes
     plan: ReplicaPlan | None = None
+    role: RoleNote = RoleNote()
 
 
 @message(3009)

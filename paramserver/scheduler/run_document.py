@@ -307,6 +307,8 @@ class RunDocument(TypedDict):
         eviction_causes: The cause of each entry of `evicted`.
         disabled: The names of the workers that an operator has disabled, present or not.
         deferred: The names of a script's workers that wait to join at the start of the next epoch.
+        main_gaps: The first and the last step of each range in which a script's code under ``is_main``
+            may not have completed.
         follow: Set once a follow run has ended its first fit. The totals of epochs and of examples are
             then 0, and `test_metrics` is the score of the latest file.
     """
@@ -354,6 +356,7 @@ class RunDocument(TypedDict):
     eviction_causes: dict[str, EvictionCause]
     disabled: list[str]
     deferred: list[str]
+    main_gaps: list[list[int]]
     follow: FollowDocument | None
 
 

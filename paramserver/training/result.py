@@ -9,7 +9,7 @@ from typing import Any
 from paramserver.base import encode_json, write_atomic
 from paramserver.checkpoint import Checkpoint, ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
-from paramserver.scheduler import RunDocument, TimeBreakdownDocument, Validations
+from paramserver.scheduler import Gap, RunDocument, TimeBreakdownDocument, Validations
 from paramserver_kernels.errors import KernelError
 
 RESULT_FILE = "result.json"
@@ -50,6 +50,11 @@ class Result:
         peers: Number of peers in the cluster.
         replaced_peers: Local peers that died during the run and were restarted.
         restarts: Automatic restarts after the last replica of a slice was lost.
+        main_gaps: The steps in which a script's code under ``is_main`` may not have completed,
+            because the main worker was lost. Each entry has the first and the last step of a range.
+            Steps count from 0, and code between two steps belongs to the later one.
+        interrupted_files: The files that a lost main worker had open in its working copy, or had not
+            finished returning. They may lack all that it wrote.
         device: Names of the workers' devices.
         output: The run directory, or its URL in an object store.
         model_file: Path of the saved model, or None. The run directory may still contain the
@@ -99,6 +104,8 @@ class Result:
     peers: int = 0
     replaced_peers: int = 0
     restarts: int = 0
+    main_gaps: list[Gap] = field(default_factory=list)
+    interrupted_files: list[str] = field(default_factory=list)
     device: str | None = None
     output: str | None = None
     model_file: str | None = None
@@ -125,6 +132,7 @@ class Result:
             *("repeated_examples", "seconds", "longest_pause", "samples_per_second", "pushes"),
         ):
             setattr(self, key, run[key])
+        self.main_gaps = [(first, last) for first, last in run["main_gaps"]]
         self.time_breakdown = run["time_breakdown"]
         self.metrics = dict(run["test_metrics"])
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")

@@ -36,6 +36,7 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "eviction_causes": {},
         "disabled": [],
         "deferred": [],
+        "main_gaps": [],
         "follow": None,
         "waits_for": None,
         **changes,

@@ -88,6 +88,7 @@ class _Worker(LocalGroup):
     def __init__(self, threads: Threads, name: str) -> None:
         self._threads, self.name, self.members = threads, name, [name]
         self._number, self._places = 0, list[Place]()
+        self._wants_meetings = False
         self._oldest = "a"  # as of the last collective
 
     @property
@@ -96,6 +97,9 @@ class _Worker(LocalGroup):
 
     def join(self, description: object) -> Path | None:
         return None if self.name == "a" else self._threads.directory / self.name
+
+    def request_meetings(self) -> None:
+        self._wants_meetings = True
 
     def confirm(self) -> None:
         self._threads.confirmed.add(self.name)
@@ -120,6 +124,7 @@ class _Worker(LocalGroup):
         self._number += 1
         shared = self._threads.collectives.setdefault(self._number, _Shared())
         shared.calls[self.name] = (label, parts, list(sizes)), note
+        shared.meets |= self._wants_meetings
         return _Collective(self, shared)
 
 
@@ -130,6 +135,7 @@ class _Shared:
         self.calls: dict[str, tuple[tuple[str, int, list[int]], bytes]] = {}
         self.parts: dict[int, tuple[dict[int, Any], bytes]] = {}
         self.total: Total | None = None
+        self.meets = False
 
 
 class _Collective:
@@ -144,6 +150,7 @@ class _Collective:
         work = self._poll()
         assert work is not None
         if isinstance(work, Total):
+            self._worker.meets = self._shared.meets
             self._worker._oldest = next(iter(work.workers))
         else:
             self._part, self._arrays = work.start, dict[int, Any]()

@@ -148,6 +148,7 @@ class Accelerator(accelerate.Accelerator):
         self._skipping = weakref.WeakKeyDictionary[Any, tuple[Any, int]]()
         self._in_step = False
         self._init_trackers: Callable[[], None] | None = None
+        self._has_trackers = False
         self._script.begin_setup()
         if not self._script.has_joined:
             _is_first_on_host()
@@ -193,7 +194,14 @@ class Accelerator(accelerate.Accelerator):
             options=options,
             microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
         )
+        self._continue_directories()
         return self._run
+
+    def _continue_directories(self) -> None:
+        project = self.project_configuration
+        attributes = {name: (project, name) for name in ("project_dir", "logging_dir")}
+        if files.continue_directories(self._script, attributes) and self._has_trackers:
+            self._move_trackers()
 
     # The training loop
 
@@ -338,12 +346,30 @@ class Accelerator(accelerate.Accelerator):
     def init_trackers(self, *arguments: Any, **options: Any) -> None:
         """Start the trackers in the main worker, and later in any worker that takes its role."""
         self._init_trackers = functools.partial(super().init_trackers, *arguments, **options)
+        self._has_trackers = False
         self._start_trackers()
 
     def _start_trackers(self) -> None:
-        if self._init_trackers is not None and self._script.is_main:
+        if self._init_trackers is not None and self._script.is_main and not self._has_trackers:
             self._init_trackers()
-            self._init_trackers = None
+            self._has_trackers = True
+
+    def _move_trackers(self) -> None:
+        """Restart the trackers that a successor has started before it knew the run's directory."""
+        assert self._init_trackers is not None
+        kinds = self.log_with
+        kept = []
+        self.log_with = []
+        for tracker in self.trackers:
+            if tracker not in kinds and tracker.requires_logging_directory:
+                tracker.finish()
+                self.log_with.append(tracker.name)
+            else:
+                kept.append(tracker)
+        self.trackers = []
+        self._init_trackers()
+        self.trackers += kept
+        self.log_with = kinds
 
     def get_tracker(self, *arguments: Any, **options: Any) -> Any:
         """Return a tracker in the main worker, and elsewhere one that does nothing."""
@@ -354,6 +380,7 @@ class Accelerator(accelerate.Accelerator):
         """Pass values to the main worker's trackers."""
         self._refuse_in_microbatch("pass step.loss or step.metrics to accelerator.log()")
         self._start_trackers()
+        self._script.main.note_library_code()
         if self._script.is_main:
             super().log(*arguments, **options)
 

@@ -122,6 +122,7 @@ class Decisions:
             self._depends_on = None
             if (seconds := time.thread_time() - started) > NEGLIGIBLE_SECONDS:
                 self._budget.spend("callbacks", seconds)
+        script.main.note_meeting()
         self._compares = decision.has_time
         return decision.flags
 

@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
+import logging
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import xxhash
 
 from nodes.frameworks.loop.script import Script
 from paramserver.errors import NotReady
+
+log = logging.getLogger(__name__)
 
 _PREFIX = ".partial-"
 PIECE_BYTES = 16 << 20
@@ -35,6 +39,37 @@ def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> No
         return b""
 
     script.main.from_main(label, produce)
+    script.main.note_library_code()  # the files may still be lost with their host
+
+
+def continue_directories(script: Script, attributes: Mapping[str, tuple[object, str]]) -> bool:
+    """Make a library write to the directories of the run's first main worker.
+
+    A directory's name often contains the time at which the process has started, so each successor
+    would begin another one. A directory that the command line names stays as it is, so that a resumed
+    run can be given a new one. All workers must call this function right after a ``prepare``.
+
+    Args:
+        script: The script.
+        attributes: The object and the attribute that hold each directory, by a name for messages.
+
+    Returns:
+        True if an attribute has changed.
+    """
+    values = {key: getattr(owner, name, None) for key, (owner, name) in attributes.items()}
+    own = {key: str(value) for key, value in values.items() if isinstance(value, str | Path)}
+    first = script.first_directories(own)
+    arguments = {os.path.abspath(argument.rpartition("=")[2]) for argument in sys.argv[1:]}
+    has_changed = False
+    for key, directory in own.items():
+        if first.get(key, directory) == directory or os.path.abspath(directory) in arguments:
+            continue
+        owner, name = attributes[key]
+        setattr(owner, name, Path(first[key]) if isinstance(values[key], Path) else first[key])
+        has_changed = True
+        if script.is_main:
+            log.warning("%s stays %s, with which the run has begun", key, first[key])
+    return has_changed
 
 
 def copy_to_all_hosts(script: Script, path: Path) -> None:

@@ -223,6 +223,7 @@ class ScriptSession(Session[ScriptPlan]):
             await wait(is_required=self.result.status == "done" and files.has_ended)
         finally:
             await files.close()
+            self.result.interrupted_files = sorted(files.interrupted)
             if self._project is not None and self._project.destination is not None:
                 self._project.destination.report()
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-import logging
+import time
 from collections.abc import Callable, Collection
 
 from nodes.frameworks.group import Group
+from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.workers import Workers, oldest
 from nodes.frameworks.state import ScriptState, decode, encode
 
-log = logging.getLogger(__name__)
+SMALL_BYTES = 64 << 10
+"""The largest variable that the workers compare when they meet after a step."""
 
 
 class MainWorker:
@@ -39,6 +41,11 @@ class MainWorker:
         self.in_setup = True
         self.private: set[str] = set()
         self._has_skipped = self._has_skipped_setup = False
+        self._has_setup = False
+        self._was_read = False  # since the current step began
+        self._has_met = False  # in the current step
+        self._budget = Budget()
+        self._compares = True  # at the next meeting
 
     @property
     def is_main(self) -> bool:
@@ -54,13 +61,78 @@ class MainWorker:
         self._has_skipped |= not self._group.is_main
         if self.in_setup and not self.is_repeating:
             self._has_skipped_setup |= not self._group.is_main
+            self._has_setup = True
             self._group.require_main_setup()
+        elif not self.in_setup:
+            self._was_read = True
+            self._workers.group.note_main_code(has_variables=self._state.may_have_variables)
         return self.is_main
 
     def begin_step(self) -> None:
         """Note that a step begins, which ends the set-up."""
         self.in_setup = False
         self._has_skipped = self._has_skipped_setup
+        self._was_read = False
+        self._has_met = False
+
+    def end_step(self) -> None:
+        """Note that the code of a step has ended. Call this before the step is reported."""
+        self.note_hidden_code()
+        if self._was_read and self._state.may_have_variables:
+            self._group.request_meetings()
+
+    def note_hidden_code(self) -> None:
+        """Note that the code up to here may have had a part that only the main worker runs.
+
+        A script with such a set-up need not read ``is_main`` again: it may test ``if writer:``.
+        """
+        if self._has_skipped_setup and not self.in_setup:
+            self._workers.group.note_main_code(has_variables=self._state.may_have_variables)
+
+    def note_library_code(self) -> None:
+        """Note that an adapter writes or reports something in the main worker alone."""
+        if not self.in_setup:
+            self._workers.group.note_main_code()
+
+    def note_meeting(self) -> None:
+        """Note that an adapter has made a collective which stands in for this step's `meet`."""
+        self._has_met = True
+        self._workers.group.note_variables_shared()
+
+    def meet(self) -> None:
+        """After a step, wait for the main worker and take its variables, if the script needs that.
+
+        The workers thus learn of its loss before they begin the next step, whose code they would have
+        to skip. And a successor's ``run.state.best`` is that of the ``best.pt`` which it finds.
+        Only small variables are compared, within a `Budget`. If one differs, all are shared.
+        """
+        workers = self._workers
+        if workers.is_alone or self._has_met or not self._group.meets:
+            return
+        started = time.thread_time()
+        own = self._state.small_variable_checksums(SMALL_BYTES) if self._compares else None
+        self._budget.spend("variables", time.thread_time() - started)
+        note = (own, self._budget.allows("variables"))
+        notes = workers.exchange("the end of a step", note).values()
+        self._compares = all(has_time for _, has_time in notes)
+        if any(checksums is None for checksums, _ in notes):
+            return
+        if all(checksums == own for checksums, _ in notes):
+            self._group.note_variables_shared()
+            return
+        started = time.thread_time()
+        self.share_state()
+        self._budget.spend("variables", time.thread_time() - started)
+
+    def barrier(self) -> None:
+        """Wait until the main worker has run its code up to here, and has returned its files."""
+
+        def return_files() -> bytes:
+            if self._was_read or self._has_setup:
+                self._group.return_files()
+            return b""
+
+        self.decide("run.barrier()", return_files)
 
     def from_main(self, label: str, produce: Callable[[], bytes]) -> bytes:
         """Call ``produce`` in the main worker, and return the resulting bytes in every worker.
@@ -124,20 +196,17 @@ class MainWorker:
             for name, checksum in notes[source][1].items()
             if any(checksums.get(name) != checksum for _, checksums in notes.values())
         ]
-        if not names:
-            return
-        if source == workers.group.name:
+        if names and source == workers.group.name:
+            # A variable may describe a file, so it must not outlive this host unless the file does.
+            if owners is None:
+                self._group.return_files()
             variables = state.named_variables(owners)
             workers.send(label, state.pack_values({name: variables[name] for name in names}))
-        elif (packed := workers.send(label, None)) is not None:
+        elif names:
+            packed = workers.send(label, None)
+            if packed is None:  # the source has failed
+                self.share_state(owners)
+                return
             state.load_values(packed)
-        else:  # the source has failed
-            self.share_state(owners)
-
-    def warn_if_skipped(self, where: str) -> None:
-        """Warn if code under ``is_main`` may not have run, because the main worker has changed."""
-        if self.is_main and self._has_skipped and not self._has_skipped_setup:
-            log.warning(
-                f"the main worker was lost {where}, so its code under is_main may not have run there; "
-                "to have such code repeated, call run.barrier() after it"
-            )
+        if owners is None:
+            self._group.note_variables_shared()

@@ -330,11 +330,11 @@ class Run:
                     yield self.epoch
                 finally:
                     self._epochs_left = 1
+                    script.main.note_hidden_code()
                     self._end_epoch()
                 self._context.require_whole_step("the next epoch")
                 self._end_round()
                 script.share_state()
-                script.main.warn_if_skipped(f"at the end of epoch {self.epoch}")
                 script.advance(loop)
             if script.is_catching_up and loop.index != END:  # a finished run is resumed
                 script.boundary(script.iteration)
@@ -423,6 +423,7 @@ class Run:
                     else Batch(self._context, drawn, self._rounds, compares_content=compares)
                 )
             finally:
+                script.main.end_step()
                 self._end_step()
             self._context.require_whole_step("the next step")
             script.advance(loop)
@@ -467,6 +468,8 @@ class Run:
         if not self._rounds and (admits or is_due(self.step)):  # DiLoCo compares in its rounds
             script.compare(always=admits)
             script.share_state()
+        elif not self._rounds:
+            script.main.meet()
         if admits:
             script.admit()
 

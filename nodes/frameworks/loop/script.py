@@ -122,6 +122,7 @@ class Counters:
         marks: What a joining worker needs at the places that it passes: the small parts of the state,
             or the result of a broadcast.
         admitted: The `Group.members` that have passed the admission check.
+        directories: The output directories of each adapter, by the position of its ``prepare``.
     """
 
     steps: int = 0
@@ -130,6 +131,7 @@ class Counters:
     phases: dict[Position, PhaseState] = field(default_factory=dict)
     marks: dict[Position, Any] = field(default_factory=dict)
     admitted: list[str] = field(default_factory=list)
+    directories: dict[Position, dict[str, str]] = field(default_factory=dict)
 
     def save(self) -> dict[str, Any]:
         """Return the counters under the keys that checkpoints store, which never change."""
@@ -140,6 +142,7 @@ class Counters:
             "phases": {position: phase.save() for position, phase in self.phases.items()},
             "marks": self.marks,
             "admitted": self.admitted,
+            "directories": self.directories,
         }
 
     @staticmethod
@@ -152,6 +155,7 @@ class Counters:
             phases={position: PhaseState.load(one) for position, one in saved["phases"].items()},
             marks=saved["marks"],
             admitted=saved["admitted"],
+            directories=saved["directories"],
         )
 
 
@@ -305,6 +309,7 @@ class Script:
         while self.loops[-1].source is not None:
             self.loops.pop()
         loop = Loop(self._next_position(), first)
+        self.main.note_hidden_code()
         if len(self.loops) == 1:
             self.share_state()
             if self.was_saved_in_loop or self._target[:1] != loop.position:
@@ -410,6 +415,16 @@ class Script:
         data = self.main.from_main(label, partial(encode, value, self.framework))
         return decode(data, self.framework)
 
+    def first_directories(self, own: dict[str, str]) -> dict[str, str]:
+        """Return the output directories of the first main worker that passed the latest ``prepare``.
+
+        Unlike `broadcast`, this does not change the random numbers that follow.
+        """
+        recorded = self.progress.directories
+        if not self.is_catching_up:
+            recorded[self._phase_position] = self.from_main("the output directories", own)
+        return recorded.get(self._phase_position, own)
+
     def share_state(self) -> None:
         """Give all workers the main worker's ``run.state``, and its plain objects' attributes."""
         self.main.share_state()
@@ -440,7 +455,7 @@ class Script:
         position = (*self._next_broadcast(), 0)  # no broadcast has this position
         if not self.is_catching_up:
             self.share_state()
-            self.main.decide("run.barrier()", bytes)
+            self.main.barrier()
         if self.loops[-1].source is None:  # no worker catches up through a step
             self.mark(position)
         self.seed(position)

@@ -13,7 +13,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from nodes.frameworks.project.client import ProjectClient
@@ -67,6 +67,7 @@ class Outputs:
             self._store.directory.mkdir(exist_ok=True)
         self._captured: dict[str, FileVersion | None] = {}  # and not acknowledged yet
         self._unfinished: dict[str, Stamp] = {}
+        self._announced: list[str] = []  # the unfinished files that the driver knows of
         self._sequence = 0
         self._interval = SWEEP_INTERVAL
         self._capturing = threading.Lock()
@@ -154,10 +155,11 @@ class Outputs:
         """Return once the driver has written all files that were captured before this call."""
         async with self._uploading:
             changes = await asyncio.to_thread(self._collect, {})
-            if changes.files or stage != "running":
+            if changes.files or changes.unfinished != self._announced or stage != "running":
                 self._sequence += 1
                 message = ReturnFiles(self._term, self._sequence, stage)
                 await self._client.upload(message, changes, self._store)
+                self._announced = changes.unfinished
                 await asyncio.to_thread(self._collect, changes.files)
 
     def _collect(self, acknowledged: Mapping[str, FileVersion | None]) -> FileChanges:
@@ -169,13 +171,22 @@ class Outputs:
             self._store.keep_only(blob_sizes(self._captured.values()))
             return FileChanges(files=self._captured, unfinished=sorted(self._unfinished))
 
-    async def sweep_periodically(self) -> None:
-        """Upload changed files regularly, until cancelled or until another worker is the main one."""
+    async def sweep_periodically(
+        self, step: Callable[[], int], on_returned: Callable[[int], None]
+    ) -> None:
+        """Upload changed files regularly, until cancelled or until another worker is the main one.
+
+        Args:
+            step: Returns the script's current step.
+            on_returned: Receives a step once the driver has all files that were closed before it.
+        """
         while True:
             await asyncio.sleep(self._interval)
+            started_in = step()
             try:
                 await asyncio.to_thread(self.capture)
                 await self.upload()
+                on_returned(started_in)
             except Fenced:
                 return
             except ParamserverError as error:

@@ -59,6 +59,7 @@ class ProjectService:
     Attributes:
         handlers: The handlers for the driver's peer.
         has_ended: True if the script of the newest term has reached its end.
+        interrupted: The files that a lost main worker had open, or had not finished returning.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class ProjectService:
         self._progress = 0
         self._problem: str | None = None
         self.has_ended = False
+        self.interrupted: set[str] = set()
         with self._storage():
             folder.mkdir()
             self._manifest = self._store.add_bytes(snapshot.manifest.encode())
@@ -132,6 +134,7 @@ class ProjectService:
         if await self._is_pending():
             return Response(FileList(0, [], pending=True))
         if self._succeeds(term):
+            self.interrupted.update(map(self._snapshot.manifest.label, self._awaited))
             if self._term is not None and self._stage != "exited":
                 echo(
                     f"{term.worker} continues with the files that were returned so far: what "

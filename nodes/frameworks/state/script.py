@@ -326,6 +326,18 @@ class ScriptState:
         variables = self.named_variables(owners)
         return {name: fingerprint(value, self.framework) for name, value in variables.items()}
 
+    @property
+    def may_have_variables(self) -> bool:
+        """True if ``run.state`` has an entry, or a plain object is registered. This test is cheap."""
+        return bool(vars(self.variables) or self._plain)
+
+    def small_variable_checksums(self, max_bytes: int) -> dict[str, int | None]:
+        """Like `variable_checksums`, but with None for long variables and those over ``max_bytes``."""
+        return {
+            name: fingerprint(value, self.framework, MAX_ELEMENTS, max_bytes)
+            for name, value in self.named_variables().items()
+        }
+
     def pack_values(self, values: Mapping[str, Any], only: Iterable[str] | None = None) -> bytes:
         """Serialize part of the script's registered state, for other workers to pass to `load_values`.
 

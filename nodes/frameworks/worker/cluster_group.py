@@ -65,6 +65,7 @@ class ClusterGroup:
         self._save: SaveState | None = None
         self._start: Path | None = None
         self._is_confirmed = False
+        self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.code: UserCode
         self._replica: ScriptReplica
         self._collective: Collective
@@ -142,6 +143,33 @@ class ClusterGroup:
             self._post(self._replica.require_main_setup)
         elif not self._worker.has_claim:
             self._worker.standing.skipped_setup = True
+
+    def note_main_code(self, *, has_variables: bool = False) -> None:
+        """See `Group.note_main_code`."""
+        if has_variables not in self._noted:  # a script may read is_main in a tight loop
+            note = partial(self._replica.main_role.note_code, has_variables=has_variables)
+            self._calls.append(note)
+            self._noted.add(has_variables)
+
+    def note_variables_shared(self) -> None:
+        """See `Group.note_variables_shared`."""
+        self._post(self._replica.main_role.note_variables_shared, wake=False)
+
+    def request_meetings(self) -> None:
+        """See `Group.request_meetings`."""
+        self._post(self._replica.main_role.request_meetings, wake=False)
+
+    @property
+    def meets(self) -> bool:
+        """See `Group.meets`."""
+        return self._replica.main_role.meets
+
+    def return_files(self) -> None:
+        """See `Group.return_files`."""
+        project = self._worker.project
+        if self.is_main and project.copy is not None:
+            project.capture()
+            self._call(project.upload)
 
     def roll_back(self, reason: str) -> NoReturn:
         """See `Group.roll_back`."""
@@ -239,6 +267,7 @@ class ClusterGroup:
 
     def _post(self, call: Callable[[], object], *, wake: bool = True) -> None:
         self._calls.append(call)
+        self._noted.clear()
         if wake and not self._is_awake:
             self._is_awake = True
             self._worker.call_soon(self._drain)

@@ -152,10 +152,14 @@ class WorkerProject:
         if replica.is_main:
             term = Term(replica.me.name, replica.spec.attempt, replica.role_generation)
             outputs = Outputs(self.copy, self._client, Baseline(term=term, stamps={}))
+            replica.main_role.note_files_returned(replica.step)
             with contextlib.suppress(Fenced):
                 await outputs.take_over(self._manifest, own_since_ns)
                 self._outputs = outputs
-                self._sweeping = [asyncio.create_task(outputs.sweep_periodically())]
+                sweep = outputs.sweep_periodically(
+                    lambda: replica.step, replica.main_role.note_files_returned
+                )
+                self._sweeping = [asyncio.create_task(sweep)]
 
     def capture(self) -> None:
         """Copy the files that the script has changed, so that `upload` sends them as they are now.

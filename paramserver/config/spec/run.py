@@ -385,6 +385,7 @@ class ScriptRunSpec(RunSpec):
         microbatches: The number of microbatches per step with which the run starts.
         compression: How the workers compress what they send to the reducers, if at all.
         uses_diloco: True if the workers train on their own between rounds of DiLoCo.
+        waits_for_main: False if the workers train on while the main worker's role is vacant.
     """
 
     ORIGIN: ClassVar[str] = "a script's"
@@ -394,6 +395,7 @@ class ScriptRunSpec(RunSpec):
     microbatches: Annotated[int, Field(gt=0, le=MAX_TABLE_MICROBATCHES)] = 1
     compression: Compression | None = None
     uses_diloco: bool = False
+    waits_for_main: bool = True
 
     @model_validator(mode="after")
     def _check(self) -> Self:

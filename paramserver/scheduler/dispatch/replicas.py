@@ -29,8 +29,8 @@ class Vacancy:
     Attributes:
         since: The time at which the wait for the next successor began.
         lost_successors: The number of successors that were lost before they were confirmed.
-        survivor: The replica that was asked to restart. At most one is asked.
-        is_given_up: True if the replicas no longer hold for a successor.
+        survivor: The replica that was asked to restart.
+        is_given_up: True if the run is stopping, so that no successor is sought.
     """
 
     since: float
@@ -54,6 +54,7 @@ class Replicas:
         deferred: The workers that have failed to join within an epoch, and are not members yet.
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
         vacancy: The search for a main worker, if there is one.
+        main_left_at: See `ReplicaPlan`.
         examples: The most examples that a step has had; 0 until the first step.
         disabled: The names of the workers that were disabled when the plan was made.
         lost: True if the attempt has failed in a way that the next attempt repairs.
@@ -68,6 +69,7 @@ class Replicas:
     deferred: list[Peer] = field(default_factory=list)
     has_rejected: bool = False
     vacancy: Vacancy | None = None
+    main_left_at: int | None = None
     examples: int = 0
     disabled: list[str] = field(default_factory=list)
     lost: bool = False
@@ -148,27 +150,44 @@ class Replicas:
         self.deferred = deferred
         return members
 
-    def _assign_roles(self, members: list[PeerId], main: PeerId | None) -> ReplicaPlan:
+    def _assign_roles(
+        self, members: list[PeerId], main: PeerId | None, *, waits_for_main: bool
+    ) -> ReplicaPlan:
         """Return the newest plan with these members and their roles, but with the old shares."""
         assert self.plan is not None
-        hold: Place | None = None
-        restarting = None
-        if self.deferred:  # one of them also fills a vacancy
-            hold = "epoch_start"
-        elif main is None and self.vacancy is not None and not self.vacancy.is_given_up:
-            hold = "loop_end"
-            restarting = None if self.has_rejected else self.vacancy.survivor
+        hold: Place | None = "epoch_start" if self.deferred else None
         source = main if main in self.confirmed else members[0]
+        restarting = None
+        if main is None and self.vacancy is not None:
+            restarting = self.vacancy.survivor
+            if self.vacancy.is_given_up or restarting == source:
+                hold = "loop_end"  # the source must get past an epoch's start to save a checkpoint
+            elif waits_for_main:
+                hold = "epoch_start"
+            elif not self.deferred:  # otherwise, one of those fills the vacancy
+                hold = "loop_end"
         return self.plan._replace(
-            members=members, main=main, source=source, hold=hold, restarting=restarting
+            members=members,
+            main=main,
+            source=source,
+            hold=hold,
+            restarting=restarting,
+            awaits_main=main is None and waits_for_main,
+            main_left_at=self.main_left_at,
         )
 
     def revise(
-        self, members: list[PeerId], main: PeerId | None, workers: Workers, now: float
+        self,
+        members: list[PeerId],
+        main: PeerId | None,
+        workers: Workers,
+        now: float,
+        *,
+        waits_for_main: bool,
     ) -> bool:
         """Make a new plan if the workers or their roles have changed; return True if so."""
         assert self.plan is not None
-        draft = self._assign_roles(members, main)
+        draft = self._assign_roles(members, main, waits_for_main=waits_for_main)
         if draft == self.plan and self.disabled == sorted(workers.disabled):
             return False
         self.disabled, count = sorted(workers.disabled), self.plan.microbatches

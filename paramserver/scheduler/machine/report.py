@@ -133,6 +133,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "eviction_causes": {name: why.cause for name, why in evicted.items()},
         "disabled": sorted(run.workers.disabled),
         "deferred": details.deferred,
+        "main_gaps": [list(gap) for gap in details.main_gaps],
         "follow": details.follow,
     }
 

@@ -20,6 +20,7 @@ from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.machine.saved import SavedTotals
 from paramserver.scheduler.messages import BestWeights
 from paramserver.scheduler.run_document import EvictionCause, FollowDocument, Metrics, Validations
+from paramserver.scheduler.state.gaps import Gap
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, Worker
 from paramserver.scheduler.state.serialization import Spec
@@ -48,6 +49,7 @@ class Details:
     follow: FollowDocument | None = None
     waits_for: str | None = None
     deferred: list[str] = field(default_factory=list)
+    main_gaps: list[Gap] = field(default_factory=list)
     save_best: BestWeights | None = None
     lost: bool = False
 

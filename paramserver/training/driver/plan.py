@@ -35,6 +35,7 @@ MUTABLE_ON_RESUME = (
     *("staleness", "local_optimizer", "pull_every", "epochs", "untrained_loss", "early_stopping"),
     *("workers", "min_workers", "min_shards", "timeout", "recovery_timeout", "recipe"),
     *("elastic_microbatches", "max_workers", "pause_timeout", "tenure", "diloco", "uses_diloco"),
+    "waits_for_main",
 )
 """Fields of a specification that a resumed run takes from its task instead of from its checkpoint."""
 

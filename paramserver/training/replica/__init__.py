@@ -5,6 +5,7 @@
 - `replica` adopts plans and saves the script's state at its boundaries.
 - `session` follows the scheduler's plans and reports to it, and owns the replica's tasks.
 - `standing` decides what becomes of a worker that fails after it has joined.
+- `main_role` and `skipped` find the steps whose work was lost with a main worker.
 - `layout` divides a collective into chunks, and its parts among the workers.
 - `collective` sends one collective's arrays to the shards, and receives their totals.
 

@@ -18,10 +18,10 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 import xxhash
 
-from paramserver.base import Backoff, Floats, PauseAwareClock, Span, pluralize
+from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, pluralize
 from paramserver.errors import BadMessage, UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
-from paramserver.scheduler.messages import CheckIn, ReplicaPlan
+from paramserver.scheduler.messages import CheckIn, ReplicaPlan, RoleNote
 from paramserver.shard import check_gathered, compress, decompress, payload_size
 from paramserver.shard.reducer.messages import (
     MAX_CHUNK_SIZE,
@@ -52,13 +52,14 @@ END_LABEL = "the end of the script"
 
 
 class Call(NamedTuple):
-    """The arguments of `ScriptReplica.begin`, and the collective's number."""
+    """The arguments of `ScriptReplica.begin`, the collective's number, and the `RoleNote`."""
 
     number: int
     label: str
     parts: int
     sizes: tuple[int, ...]
     note: bytes
+    role: RoleNote
 
 
 @cache
@@ -85,6 +86,7 @@ class Collective:
         previous: The last collective, whose totals others may lack until a chunk of this one closes.
         residual: The error of earlier compression, which is added to what this worker sends; float32
             [sum of the sizes]. If it is None, the chunks are not compressed.
+        on_result: Receives the `RoleNote` of each worker when the script gets the result.
 
     Attributes:
         offered: Once there is a result, the newest plan that any worker knew when it checked in.
@@ -99,6 +101,7 @@ class Collective:
         shares: Sequence[int],
         previous: Collective | None,
         residual: Floats | None,
+        on_result: Callable[[dict[PeerId, RoleNote]], None],
     ) -> None:
         lossy = session.spec.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
@@ -110,6 +113,8 @@ class Collective:
         self._layout = layout_of(call.sizes, len(plan.members))
         self._signature = xxhash.xxh3_64_intdigest(repr(call[1:4]).encode()) >> 1
         self.offered = plan
+        self._roles = {session.me: call.role}
+        self._on_result = on_result
         self._computed: set[int] = set()
         self._subtree: Span | None = None
         self._arrays: dict[int, Floats | None] = {}  # of the current subtree
@@ -141,6 +146,7 @@ class Collective:
             session.observe()
         if self._result is not None:
             session.set_activity("script")
+            self._on_result(self._roles)
             return self._result
         self._subtree, self._arrays = self._unassigned(), {}
         self._missing = [len(pieces) for pieces in layout.pieces]
@@ -277,7 +283,7 @@ class Collective:
                 f"{call.label[: MAX_LABEL_CHARS - 100]} ({pluralize(call.parts, 'part')}, {arrays})"
             )
             newer = session.latest if session.latest.generation > self._plan.generation else None
-            body = [encode(CheckIn(self._rank, call.note, newer))[1]]
+            body = [encode(CheckIn(self._rank, call.note, newer, call.role))[1]]
         async with slots:
             while True:
                 message = AwaitTotal(self._ref(chunk), self._rank, self._live, len(into), label)
@@ -322,6 +328,7 @@ class Collective:
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]
         plans = [self._plan, *(one.plan for one in check_ins if one.plan is not None)]
         self.offered = max(plans, key=lambda plan: plan.generation)
+        self._roles = {self._plan.members[one.rank]: one.role for one in check_ins}
         arrays = []
         for array, chunks in zip(layout.arrays, layout.chunks_of, strict=True):
             has_total = chunks and all(len(self._totals[chunk]) for chunk in chunks)

@@ -15,7 +15,7 @@ import numpy as np
 from paramserver.base import Floats, PeerId, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
-from paramserver.scheduler.messages import Outcome, Place, ReplicaPlan, ScriptRecord
+from paramserver.scheduler.messages import Outcome, Place, ReplicaPlan, RoleNote, ScriptRecord
 from paramserver.shard.reducer.messages import MAX_PARTS
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
 from paramserver.training.replica.interface import (
@@ -26,6 +26,7 @@ from paramserver.training.replica.interface import (
     Total,
 )
 from paramserver.training.replica.layout import merged_shares, parts_of
+from paramserver.training.replica.main_role import MainRole
 from paramserver.training.replica.rows import ReplicaRows
 from paramserver.training.replica.session import Session
 
@@ -65,6 +66,7 @@ class ScriptReplica:
         spec: The run.
         start: The state to continue from, or None to start at the script's top. The script must go to
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
+        main_role: Keeps account of the code that only the main worker runs.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class ScriptReplica:
         self._session = session
         self._store = store
         self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
+        self.main_role = MainRole(session, plan)
         self._count = 0  # the collectives under the adopted plan
         self._current: Collective | None = None
         self._buffer = aligned(0)
@@ -122,6 +125,11 @@ class ScriptReplica:
         """
         session = self._session
         return self.is_main or (session.is_oldest and session.latest.main not in self._plan.members)
+
+    @property
+    def step(self) -> int:
+        """The number of steps that the script has reported."""
+        return self._session.step
 
     @property
     def me(self) -> PeerId:
@@ -175,6 +183,7 @@ class ScriptReplica:
         Call this when the script reads `is_main` before its first step. Unless this worker is the main
         worker, it has skipped that code, and so cannot become the main worker without a restart.
         """
+        self.main_role.request_meetings()
         standing = self._session.standing
         if not (self.is_main or standing.skipped_setup):
             standing.skipped_setup = True
@@ -199,7 +208,7 @@ class ScriptReplica:
 
         Call this at each boundary. ``place`` says which kind of boundary it is, and ``checkpoint`` asks
         for a checkpoint now. At the start of an epoch, workers can only join: the run does not
-        checkpoint or stop there, and no worker leaves.
+        checkpoint or stop there, and a worker leaves only while the run waits for a main worker.
 
         Returns:
             True if the caller must now write the state to a new file, and pass that to `saved`.
@@ -214,6 +223,7 @@ class ScriptReplica:
                 await self._say_goodbye(outcome)
             return await self._ask_to_save(_Purpose(outcome=outcome))
         admitting = self._adopt()
+        self.main_role.is_at_step_start = place == "step"
         self._closing_step = session.step if checkpoint else None
         is_busy = self._publishing is not None or session.clock() < self._retry_at
         is_due = session.state.checkpoint > self._checkpoint and not is_busy
@@ -233,7 +243,8 @@ class ScriptReplica:
         has_flushed = False
         while (outcome := self._departure(place)) is None:
             plan = self._agreed_plan()
-            if place == plan.hold:
+            must_meet |= self.main_role.is_leaving and place != "epoch_start"
+            if plan.holds_at(place):
                 if (outcome := await self._hold(place)) is not None:
                     break
             elif plan.source not in (self._plan.source, plan.members[0]) and not has_flushed:
@@ -248,11 +259,11 @@ class ScriptReplica:
     def _departure(self, place: Place) -> Outcome | None:
         """Return how this worker must end at this boundary, or None if it goes on."""
         session, latest = self._session, self._session.latest
-        if place == "epoch_start":
+        if place == "epoch_start" and (session.is_source or not latest.awaits_main):
             return None
         if session.state.stop and session.is_source:
             return "stopped"
-        if self._leaving:
+        if self._leaving and not self._must_announce_leave():
             return "left"
         if latest.restarting == session.me and latest.generation > self._declined:
             if (obstacle := session.standing.find_restart_obstacle()) is None:
@@ -261,13 +272,19 @@ class ScriptReplica:
             session.report_soon(restart_obstacle=obstacle)
         return None
 
+    def _must_announce_leave(self) -> bool:
+        """Return True if the others would begin a step without a main worker if this one left now."""
+        role = self.main_role
+        has_company = len(self._session.live(self._plan)) > 1
+        return self.is_main and has_company and role.meets and not role.is_leaving
+
     async def _hold(self, place: Place) -> Outcome | None:
         """Wait until the scheduler lifts its hold, which it bounds; then return the `_departure`."""
         session = self._session
         session.holding = place
         session.set_activity("waiting")
         session.report_soon()
-        await session.until(lambda: place != session.latest.hold or self._departure(place))
+        await session.until(lambda: not session.latest.holds_at(place) or self._departure(place))
         session.holding = None
         session.set_activity("script")
         session.report_soon()
@@ -310,6 +327,7 @@ class ScriptReplica:
         self._plan = self._offered = plan
         self._count, session.generation = 0, plan.generation
         session.source = plan.source
+        self.main_role.adopt(plan)
         session.report_soon()
         joins = any(plan.members[rank] not in old.members for rank in session.live(plan))
         return plan if joins else None
@@ -390,6 +408,10 @@ class ScriptReplica:
         purpose = self._purpose
         state = SavedState(file, session.step, purpose.checkpoint, purpose.outcome)
         self._report_logged()
+        # Whoever starts from this state does not know what was skipped before. A worker has skipped
+        # nothing while it was the main one, so this matters only shortly after that role has changed.
+        if purpose.outcome != "done":
+            self.main_role.give_up()
         if purpose.admitting is not None:
             await session.complete(self._offer(state, purpose.admitting, purpose.place))
         if not purpose.checkpoint:
@@ -469,11 +491,17 @@ class ScriptReplica:
             self._buffer = aligned(size)
         # A joiner knows only the plan under which it starts, so the count restarts with each plan.
         session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
-        call = Call(session.collective, label, parts, tuple(sizes), note)
+        role = self.main_role.check_in(leaving=self._leaving)
+        call = Call(session.collective, label, parts, tuple(sizes), note, role)
         residual = self._residual(stream, call.sizes) if stream else None
         shares = self._shares(parts)
-        self._current = Collective(session, plan, call, self._buffer, shares, previous, residual)
+        self._current = Collective(
+            session, plan, call, self._buffer, shares, previous, residual, self._receive_roles
+        )
         return self._current
+
+    def _receive_roles(self, notes: Mapping[PeerId, RoleNote]) -> None:
+        self.main_role.receive(notes, self._agreed_plan().main)
 
     def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:
         residuals, key = self._residuals, (stream, sizes)

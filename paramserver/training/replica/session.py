@@ -21,6 +21,7 @@ from paramserver.base import (
 )
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import Evicted, ParamserverError, RunEnded, TryAgain, UserError
+from paramserver.scheduler import Gap
 from paramserver.scheduler.messages import (
     MAX_RECORDS,
     MAX_RECORDS_BYTES,
@@ -67,6 +68,7 @@ class Session:
         step: The steps that its script has taken.
         failing: The time since which each request to a reducer has been failing, and its error.
         records: The records that the scheduler may not have yet.
+        main_gaps: The gaps that this worker has found in the main worker's work.
         news: Fields of `ReplicaProgress` that only the next report carries.
     """
 
@@ -91,6 +93,7 @@ class Session:
         self.generation = self.collective = self.step = 0
         self.failing: dict[object, tuple[float, str]] = {}
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
+        self.main_gaps: list[Gap] = []
         self.news: dict[str, Any] = {}
         address = partial(peer.runs.address, spec.name)
         data = ""  # a script loads its own data, which therefore has no fingerprint
@@ -389,6 +392,7 @@ class Session:
             is_deferred=self.standing.is_deferred,
             holding=self.holding,
             skipped_setup=self.standing.skipped_setup,
+            main_gaps=self.main_gaps,
             **news,
         )
 

@@ -1,13 +1,12 @@
 """A user's script whose main worker opens a log in its set-up, and is killed in step 5.
 
 Each step adds 1 to the weight. With the argument ``unregistered``, the data depends on a variable that
-no joining worker has. While the file ``slow`` exists, the steps after the kill take ever longer.
+no joining worker has.
 """
 
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 
 import numpy as np
@@ -31,8 +30,6 @@ def main() -> None:
             model.weights += model.gradient
             if run.step == 5 and run.is_main:
                 os.kill(os.getpid(), signal.SIGKILL)
-            if run.step > 5 and Path("slow").exists():
-                time.sleep(run.step / 100)
         if run.is_main:
             print(int(model.weights[0]), file=log)
         print("finished epoch", epoch)

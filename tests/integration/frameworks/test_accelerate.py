@@ -322,3 +322,24 @@ def test_a_model_that_is_split_over_devices_is_refused() -> None:
     model.hf_device_map = {"0": "cpu", "2": "disk"}
     with pytest.raises(UserError, match="split over devices"):
         accelerator.run.epochs(1)
+
+
+@pytest.mark.parametrize(("arguments", "expected"), [([], "first"), (["--out=second"], "second")])
+def test_a_successor_continues_in_the_first_directory_unless_an_argument_names_another(
+    arguments: list[str], expected: str, tmp_path: Path
+) -> None:
+    def fit(directory: str, group: SavingGroup) -> Any:
+        with new_script(group):
+            accelerator, model, _, data = prepared(project_dir=directory, log_with="tensorboard")
+            accelerator.init_trackers("logs")
+            for step in accelerator.steps(data):
+                for x, y in step:
+                    accelerator.backward(cross_entropy(model(x), y))
+            (tracker,) = accelerator.trackers
+            tracker.finish()
+        return accelerator.project_dir, tracker.logging_dir
+
+    group = SavingGroup(tmp_path)
+    fit("first", group)
+    with mock.patch("sys.argv", ["train.py", *arguments]):
+        assert fit("second", SavingGroup(start=group.saved[2])) == (expected, f"{expected}/logs")

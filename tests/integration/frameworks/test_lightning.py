@@ -21,8 +21,9 @@ from unittest import mock
 import pytest
 import torch
 import torchmetrics
-from lightning.pytorch import callbacks
+from lightning.pytorch import Trainer, callbacks
 from lightning.pytorch.cli import LightningCLI
+from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities import rank_zero_only
 from torch.nn.functional import cross_entropy
 
@@ -330,3 +331,17 @@ def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named
 
     with pytest.raises(UserError, match=named):
         execute(lambda strategy: fit(strategy, Model()))
+
+
+@pytest.mark.parametrize("root", ["first", "second"])
+def test_a_successor_continues_in_the_first_directory(root: str, tmp_path: Path) -> None:
+    def script(directory: str, strategy: Any) -> Any:
+        logger = CSVLogger(directory)
+        trainer = Trainer(max_epochs=2, logger=logger, strategy=strategy)
+        trainer.fit(Classifier(), loader())
+        return logger.log_dir
+
+    group = SavingGroup(tmp_path)
+    first = execute(partial(script, "first"), group)
+    assert execute(partial(script, root), SavingGroup(start=group.saved[3])) == first
+    assert list(tmp_path.glob("*/lightning_logs/*")) == [tmp_path / first]

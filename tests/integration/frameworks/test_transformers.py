@@ -372,3 +372,19 @@ def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(tmp_path: Pa
     assert rewritten == ["checkpoint-4", *(f"checkpoint-4/{name}" for name in last)]
     state = json.loads((output / "checkpoint-30/trainer_state.json").read_text())
     assert (tmp_path / state["best_model_checkpoint"]).is_dir()
+
+
+def test_a_successor_continues_in_the_first_directory(tmp_path: Path) -> None:
+    def fit(name: str, group: SavingGroup) -> None:
+        with new_script(group):
+            trainer = cases.language_model(tmp_path / name, max_steps=3)
+            trainer.add_callback(TensorBoardCallback())
+            prepare(trainer).train()
+            trainer.save_model()
+
+    group = SavingGroup(tmp_path)
+    fit("first", group)
+    fit("second", SavingGroup(start=group.saved[2]))
+    assert not files(tmp_path / "second")
+    (logs,) = tmp_path.glob("first/runs/*")
+    assert len(files(logs)) == 2

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.numpy_scripts import regression, saving
+from tests.harness.numpy_scripts import regression, saving, tracking
 from tests.harness.numpy_scripts.runs import (
     ENV,
     STEPS_PER_EPOCH,
@@ -91,19 +92,33 @@ def test_saver_only_in_the_first_main_and_tracker_started_in_main(home: Path) ->
     assert (home / "log").read_text().splitlines() == [*closed, f"end {closed[-1]}"]
     assert done.stdout.count("finished epoch") == saving.EPOCHS
     assert "the run has no main worker" in done.stderr
+    assert "code under is_main may not have completed in step 5:" in done.stdout
 
 
-def test_the_run_goes_on_although_the_main_workers_successor_is_turned_away(home: Path) -> None:
-    (home / "slow").touch()
-    with start(home, "--workers=2", "--output=out", saving.__file__, "unregistered") as running:
-        running.wait_until(lambda: "was turned away" in running.stderr)
-        (home / "slow").unlink()
-        code, result = running.finish()
-    assert (code, result["replaced_peers"]) == (0, 1), running.stderr
-    assert (len(events(home, "deferred")), len(events(home, "rejected"))) == (1, 2)
-    assert running.stderr.count("goes on without a main worker") == 1
-    assert running.stderr.count("finished epoch 20") == 1
-    assert (home / "log").read_text().endswith(f"end {saving.EPOCHS * saving.STEPS_PER_EPOCH}\n")
+@pytest.mark.parametrize("in_place", ["true", pytest.param("false", marks=pytest.mark.long)])
+def test_saves_skipped_without_a_main(home: Path, in_place: str) -> None:
+    shutil.copy(tracking.__file__, home)
+    options = ("--json", "--workers=2", "--output=out", f"--set=project.in_place={in_place}")
+    done = complete(home, *options, "tracking.py")
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    assert len(list(home.glob("step-*"))) == tracking.STEPS // 3
+    assert (home / "best").read_text() == str(tracking.BEST_STEP)
+    assert (home / "log").read_text().split() == [str(step) for step in range(tracking.STEPS)]
+    ((first, last),) = result["main_gaps"]
+    assert last == tracking.KILLED_IN
+    assert first == last or in_place == "false"
+    assert result["interrupted_files"] == ([] if in_place == "true" else ["log"])
+
+
+def test_the_run_stops_with_a_checkpoint_if_no_successor_is_admitted(home: Path) -> None:
+    done = complete(home, "--json", "--workers=2", "--output=out", saving.__file__, "unregistered")
+    result = json.loads(done.stdout)
+    assert (done.returncode, result["status"]) == (75, "stopped"), done.stderr
+    assert "it has no main worker" in done.stderr.splitlines()[-1]
+    assert "rollouts" in done.stderr
+    assert (result["steps"], result["main_gaps"]) == (7, [[5, 6]])
+    assert "step7" in result["checkpoint"]
 
 
 @pytest.mark.long  # tests/unit/nodes/frameworks/project/test_snapshot.py imports edited modules

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from nodes.frameworks.adapters.decisions import Decisions, HookAttributes
+from nodes.frameworks.adapters.files import continue_directories
 from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.step import LightningSteps, adapter_options
 from nodes.frameworks.adapters.run import AdapterRun
@@ -93,6 +94,7 @@ class Fit:
         self.steps = LightningSteps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]
         self._decisions = Decisions(self._script, [self._module, *callbacks])
+        continue_directories(self._script, internals.root_directories(trainer))
         directories = internals.get_directories(trainer)
         internals.set_directories(trainer, *self._script.from_main("the logs' place", directories))
 

@@ -202,6 +202,17 @@ def forget_metric_addresses(module: Any) -> None:
     module._metric_attributes = None
 
 
+def root_directories(trainer: Any) -> dict[str, tuple[object, str]]:
+    """Return the attributes that name the directories above ``version_N``, each with its owner."""
+    attributes = {}
+    for index, logger in enumerate(trainer.loggers):
+        for name in ("root_dir", "save_dir", "name"):
+            # The default is the working directory, which is each worker's own.
+            if getattr(logger, f"_{name}", None) != str(Path.cwd()):
+                attributes[f"{name} of logger {index}"] = (logger, f"_{name}")
+    return attributes
+
+
 def get_directories(trainer: Any) -> tuple[list[Any], list[Any]]:
     """Return the versions of the logs' directories, and the directories of the checkpoints."""
     versions = [one.version if hasattr(one, "_version") else None for one in trainer.loggers]

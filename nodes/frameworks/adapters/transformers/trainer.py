@@ -18,9 +18,10 @@ from typing import Any
 import torch
 import transformers
 from transformers import Trainer
+from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 
 from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
-from nodes.frameworks.adapters.files import staged
+from nodes.frameworks.adapters.files import continue_directories, staged
 from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.transformers import internals, ranks
 from nodes.frameworks.adapters.transformers.step import OPTIONS, LossWeight, TrainerSteps
@@ -100,12 +101,24 @@ def prepare(
     )
     # From here on, a worker knows whether it is the main one.
     join(trainer.model, *attributes_of_callbacks(trainer))
+    _continue_directories(trainer)
     own = [] if type(trainer) is Trainer else [type(trainer)]
     ranks.extend(trainer, _ElasticTrainer, *own, internals.StagingTrainer)
     ranks.extend(trainer.args, ranks.Arguments, type(trainer.args))
     ranks.extend(trainer.accelerator, ranks.AcceleratorMixin, type(trainer.accelerator))
     trainer.connect_to_run(join, loss_weight)
     return trainer
+
+
+def _continue_directories(trainer: Any) -> None:
+    attributes = {"output_dir": (trainer.args, "output_dir")}
+    for index, callback in enumerate(trainer.callback_handler.callbacks):
+        if isinstance(callback, TensorBoardCallback):
+            # Otherwise each main worker would choose this name when it begins to report.
+            default = str(Path(trainer.args.output_dir, default_logdir()))
+            callback.logging_dir = callback.logging_dir or default
+            attributes[f"logging_dir of callback {index}"] = (callback, "logging_dir")
+    continue_directories(script_of(TORCH), attributes)
 
 
 def _problems(trainer: Any) -> Iterator[str]:

@@ -178,6 +178,10 @@ class Training:
         ):  # also after another main worker has failed
             self._is_reporting = True
             call("on_train_begin", is_reporter)
+        # A callback finds its rank in a plain field of the state, whose reads cannot be noticed.
+        callbacks = trainer.callback_handler.callbacks
+        if event == "on_log" or not all(map(is_from_library, callbacks)):
+            self._script.main.note_library_code()
         reports = self._is_reporting and self._script.is_main and event != "on_train_begin"
         control = call(event, lambda one: reports or not is_reporter(one))
         if event == "on_train_begin":

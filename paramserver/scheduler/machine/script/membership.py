@@ -61,6 +61,7 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
         return
     if progress.length is not None:
         statistics.planned_steps, statistics.planned_epochs = progress.length
+    succession.record_gaps(run, progress.main_gaps)  # before a record can take a snapshot
     for one in progress.records:
         _apply(run, _check_metrics(run, one, now), now)
     if progress.confirmed and worker.id in group.newcomers:
@@ -80,6 +81,8 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now
     group = run.replicas
     assert group.plan is not None
     if progress.outcome == "left":
+        if peer == group.plan.main == group.plan.source:  # its files precede its checkpoint
+            group.main_left_at = progress.step
         run.evict(peer, "graceful shutdown", now, cause="left")
     elif progress.outcome == "restarting":
         run.evict(peer, RESTARTING, now, cause="restarting")
@@ -160,7 +163,7 @@ def follow_workers(run: ScriptRun, now: float) -> None:
     if group.starts:
         members = group.choose_members(workers, now)
         main = succession.choose_main(run, members, now)
-        if group.revise(members, main, workers, now):
+        if group.revise(members, main, workers, now, waits_for_main=run.spec.waits_for_main):
             run.revision += 1
         if group.admit():
             run.revision += 1

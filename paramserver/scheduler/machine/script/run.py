@@ -10,6 +10,7 @@ from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
 from paramserver.scheduler.dispatch.replicas import Replicas
 from paramserver.scheduler.machine.run import Details, Run
 from paramserver.scheduler.machine.script.saved import SavedScriptProgress, SavedScriptTotals
+from paramserver.scheduler.state.gaps import Gap
 from paramserver.scheduler.state.serialization import Spec
 from paramserver.scheduler.state.statistics import ScriptStatistics
 
@@ -25,6 +26,8 @@ class ScriptRun(Run):
         replicas: The plan of the workers.
         first_microbatches: The microbatches per step with which this attempt starts.
         first_step: The step at which this attempt starts.
+        main_gaps: The steps whose code under ``is_main`` may not have completed. A return to a
+            checkpoint repeats the later steps, and so forgets their gaps.
     """
 
     spec: Spec[ScriptRunSpec]
@@ -32,12 +35,14 @@ class ScriptRun(Run):
     replicas: Replicas
     first_microbatches: int
     first_step: int = 0
+    main_gaps: list[Gap]
 
     def __init__(self, spec: ScriptRunSpec, now: float) -> None:
         command = "paramserver worker --join ADDRESS script.py"
         super().__init__(spec, ScriptStatistics(last_step_at=now), now, worker_command=command)
         self.batch_size = 0
         self.replicas = Replicas()
+        self.main_gaps = []
         self.first_microbatches = spec.microbatches
         self.journal.record_phase(self.phase, "waiting for the script's workers", now)
 
@@ -56,6 +61,7 @@ class ScriptRun(Run):
             validation={"last": self.statistics.last_validation, "best": None},
             waits_for="a main worker" if self.replicas.lacks_main else None,
             deferred=sorted(peer.name for peer in self.replicas.deferred),
+            main_gaps=self.main_gaps,
             lost=self.replicas.lost,
         )
 
@@ -65,6 +71,7 @@ class ScriptRun(Run):
             **vars(self._save_shared(now)),
             **vars(SavedScriptTotals.of_reports(self.statistics)),
             batch_size=self.batch_size,
+            main_gaps=self.main_gaps,
         ).to_dict()
 
     def restore(self, state: Mapping[str, object], now: float) -> None:
@@ -77,6 +84,7 @@ class ScriptRun(Run):
         self._restore_shared(saved, now)
         vars(self.statistics).update(vars(saved.restore_reports()))
         self.first_step = saved.steps
+        self.main_gaps = saved.main_gaps
         self.batch_size = saved.batch_size
         if self.spec.elastic_microbatches:
             count = min(saved.microbatches, MAX_TABLE_MICROBATCHES)

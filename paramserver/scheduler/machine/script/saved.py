@@ -6,10 +6,14 @@ The position in the data is not part of it, because that is in the state that a 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
+
+from pydantic import Field
 
 from paramserver.base import Count
 from paramserver.config import RateValue
 from paramserver.scheduler.machine.progress import SavedProgress
+from paramserver.scheduler.state.gaps import MAX_GAPS
 from paramserver.scheduler.state.records import BoundedValidation
 from paramserver.scheduler.state.statistics import ScriptTotals
 
@@ -52,6 +56,8 @@ class SavedScriptProgress(SavedProgress, SavedScriptTotals):
 
     Attributes:
         batch_size: The most examples that a step has had; 0 before the first step.
+        main_gaps: The first and the last step of each gap in the main worker's work.
     """
 
     batch_size: Count
+    main_gaps: Annotated[list[tuple[Count, Count]], Field(max_length=MAX_GAPS)]

@@ -3,10 +3,11 @@
 The oldest replica succeeds a lost main worker at once, unless it has skipped set-up code that only the
 main worker runs. Then the role is *vacant* until a process starts the script as the main worker. That
 is the next worker to join, or else a survivor that the scheduler asks to restart. Meanwhile the
-replicas train on, but hold at the end of their loop, because the code there often saves the model.
+replicas hold at their next boundary. A run that prefers speed holds only at the end of its loop,
+because the code there often saves the model.
 
-If no successor is admitted, the run goes on without a main worker. Promoting a survivor would be
-worse: it would fail on the first object that it lacks, and so would each survivor after it.
+If no successor is admitted, the run stops with a checkpoint. Promoting a survivor would be worse: it
+would fail on the first object that it lacks, and so would each survivor after it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from paramserver.base import PeerId
 from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
 from paramserver.scheduler.machine.script.run import ScriptRun
+from paramserver.scheduler.state.gaps import Gap, merge_gaps
 
 MAX_LOST_SUCCESSORS = 3
 """A run stops waiting for a new main worker once this many candidates in a row were lost before they
@@ -58,6 +60,7 @@ def _record_loss(run: ScriptRun, now: float) -> None:
             run.journal.record_hint(message, now)
         return
     vacancy.since = now
+    vacancy.survivor = None
     vacancy.lost_successors += 1
     if vacancy.lost_successors >= MAX_LOST_SUCCESSORS:
         give_up(run, f"{vacancy.lost_successors} successors have failed", now)
@@ -68,40 +71,75 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
 
     Call this periodically. If no worker is starting up, one remaining worker is asked to restart its
     script as the main worker. If that has failed or is likely to, or the wait has lasted too long, the
-    run goes on without a main worker.
+    run stops.
     """
-    group, spec = run.replicas, run.spec
+    group = run.replicas
+    spec = run.spec
     vacancy = group.vacancy
     if vacancy is None or vacancy.is_given_up or not group.lacks_main:
+        return
+    if run.stop_reason is not None:
+        vacancy.is_given_up = True
+        return
+    if _has_deferred_successor(run) and not spec.waits_for_main:
+        vacancy.since = now  # the replicas train on to the start of the next epoch
         return
     if now - vacancy.since > PATIENCE * spec.recovery_timeout:
         give_up(run, f"no successor was admitted within {now - vacancy.since:.0f} s", now)
         return
-    if group.deferred or vacancy.survivor in group.starts:
+    if vacancy.survivor in group.starts:
         return
-    if now - max(vacancy.since, run.workers.last_preparing) <= spec.recovery_timeout:
-        return
-    # A survivor gives up a healthy state, so it restarts only if it is likely to be admitted again.
-    if vacancy.survivor is not None or vacancy.lost_successors or group.has_rejected:
+    # A replacement announces itself within seconds, long before its script has started. If none has,
+    # its host is probably gone. Only the decision to stop the run deserves a longer wait.
+    silence = now - max(vacancy.since, run.workers.last_preparing)
+    if vacancy.survivor is not None:
+        if silence > spec.recovery_timeout:
+            _record_loss(run, now)
+    elif _may_restart_survivor(run, vacancy):
+        if silence > min(spec.timeout, spec.recovery_timeout):
+            vacancy.survivor = group.confirmed[-1]
+            vacancy.since = now
+    elif _has_deferred_successor(run) and (
+        group.is_holding("step") or group.is_holding("loop_end")
+    ):
+        reason = (
+            "its successor can join only at the start of an epoch. Register the state that it lacks, "
+            "or let such a run finish the epoch without a main worker: --set wait_for_main=false"
+        )
+        give_up(run, reason, now)
+    elif silence > spec.recovery_timeout:
         give_up(run, "no successor was admitted", now)
-    elif group.starts:
-        vacancy.survivor = list(group.starts)[-1]
-        vacancy.since = now
+
+
+def _has_deferred_successor(run: ScriptRun) -> bool:
+    """Return True if a worker that could take the role waits for the start of an epoch."""
+    group = run.replicas
+    return any(not group.progress[peer].skipped_setup for peer in group.deferred)
+
+
+def _may_restart_survivor(run: ScriptRun, vacancy: Vacancy) -> bool:
+    """Return True if a survivor should give up its healthy state to become the main worker.
+
+    After a worker was not admitted, the survivor might not be either. It then tries only if no
+    successor has, and if another survivor remains to check it.
+    """
+    group = run.replicas
+    if group.has_rejected:
+        return len(group.confirmed) > 1 and not vacancy.lost_successors
+    return bool(group.confirmed)
 
 
 def give_up(run: ScriptRun, reason: str, now: float) -> None:
-    """Stop waiting for a new main worker, let the run continue without one, and warn the user.
-
-    A worker that joins later can still become the main worker.
-    """
+    """Stop a run that can get no main worker. Its source saves a checkpoint first."""
     vacancy = run.replicas.vacancy
-    if vacancy is None or vacancy.is_given_up:
-        return
-    vacancy.is_given_up = True
-    message = (
-        f"warning: the run goes on without a main worker, because {reason}. Checkpoints continue, "
-        "but code under is_main is skipped until the loops have ended: to get a main worker sooner, "
-        "add a worker, or stop the run and resume it"
-    )
-    run.journal.record_hint(message, now)
-    run.revision += 1
+    if vacancy is not None:
+        vacancy.is_given_up = True
+        run.stop(f"it has no main worker, because {reason}", now)
+
+
+def record_gaps(run: ScriptRun, gaps: list[Gap]) -> None:
+    """Add the gaps that a replica has found in the main worker's work to those of the run."""
+    merged = merge_gaps(run.main_gaps + gaps)
+    if merged != run.main_gaps:
+        run.main_gaps = merged
+        run.revision += 1

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -260,17 +261,41 @@ def test_the_run_rolls_back_if_nobody_has_run_the_main_workers_code(
         Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
 
 
-def test_skipped_code_of_the_main_worker_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_a_successor_has_the_variables_of_the_last_step_and_their_files(three: Threads) -> None:
+    def script(name: str) -> Any:
+        run = NumpyRun(Model(1))
+        run.state.best = None
+        for number in run.steps(16):
+            assert (name, number) != ("a", 13), "killed"
+            step(run, run.split(BATCHES[0]))
+            if run.is_main and number == 12:
+                run.state.best = number
+        return run.state.best
+
+    with mock.patch.object(three.workers["a"], "return_files") as return_files:
+        results = three.run(script)
+    assert results["b"].result() == results["c"].result() == 12
+    return_files.assert_called_once()
+
+
+@pytest.mark.parametrize(("reads_in", "noted"), [(None, 0), ("epoch", 2), ("step", 10)])
+def test_only_a_script_that_reads_is_main_pays_for_it(
+    reads_in: str | None, noted: int, tmp_path: Path
 ) -> None:
     def script(name: str) -> None:
         run = NumpyRun(Model(1))
+        run.state.best = None
         for _ in run.epochs(2):
-            epoch(run)
-            assert not (run.is_main and name == "a"), "killed"
+            for batch in run.steps(BATCHES):
+                step(run, batch)
+                bool(reads_in == "step" and run.is_main)
+            bool(reads_in == "epoch" and run.is_main)
 
-    Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
-    assert caplog.text.count("was lost at the end of epoch") == 1
+    threads = Threads(tmp_path, b=("prepare", 1))
+    with mock.patch.object(threads.workers["b"], "note_main_code") as note:
+        values(threads.run(script))
+    assert note.call_count == noted
+    assert threads.workers["b"].meets == (reads_in == "step")
 
 
 # Admission
