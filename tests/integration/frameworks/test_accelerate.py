@@ -329,6 +329,7 @@ def test_a_successor_continues_in_the_first_directory_unless_an_argument_names_a
     arguments: list[str], expected: str, tmp_path: Path
 ) -> None:
     def fit(directory: str, group: SavingGroup) -> Any:
+        torch.manual_seed(0)
         with new_script(group):
             accelerator, model, _, data = prepared(project_dir=directory, log_with="tensorboard")
             accelerator.init_trackers("logs")

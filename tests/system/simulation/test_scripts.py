@@ -16,6 +16,7 @@ from paramserver.rpc import Response
 from paramserver.scheduler.messages import Directive, SetWorkerEnabled
 from paramserver.scheduler.serving.service import SchedulerService
 from paramserver.training.replica.replica import ScriptReplica
+from tests.harness.simulation.faults import TERMINATE, Fault, inject
 from tests.harness.simulation.runner import simulate, simulate_scenario
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import (
@@ -259,21 +260,57 @@ def test_successor_has_the_set_up_and_closes_the_epoch(
     run = lose_main(watch, workers, work=0.05, replaced_after=replaced_after)
     assert (run.closed, run.ends, attempts_of(run)) == ({4, 8, 12}, 1, attempts)
     assert steps == sorted(steps)  # none was repeated
+    assert run.results[-1].main_gaps == [(1, 1)]
 
 
 @pytest.mark.parametrize("obstacle", [None, "train.py has changed"])
-def test_survivor_trains_on_if_no_successor_can_be_admitted(obstacle: str | None) -> None:
-    seen = []
-
-    async def watch(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+def test_run_stops_with_a_checkpoint_if_no_successor_can_be_admitted(obstacle: str | None) -> None:
+    async def obstruct(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         replica._session.standing.find_restart_obstacle = lambda: obstacle
-        if step == 11 and run.state is not None:
-            seen.append((attempts_of(run), run.state["waits_for"], messages(run)))
 
-    lose_main(watch, spoiled=ALWAYS, replaced_after=100.0 if obstacle else 0.1)
-    attempt, waits_for, text = seen[-1]
-    assert (attempt, waits_for) == (1, "a main worker")
-    assert text.count("goes on without a main worker") == 1
+    run = lose_main(obstruct, spoiled=MID_EPOCH, replaced_after=10.0 if obstacle else 0.1)
+    stopped, resumed = run.results
+    assert (obstacle or "only at the start of an epoch") in str(stopped.stopped_because)
+    steps = 2 if obstacle else 3  # the successor fails within a step
+    assert f"-step{steps}-" in str(stopped.checkpoint)
+    assert stopped.main_gaps == resumed.main_gaps == [(1, steps - 1)]
+
+
+@pytest.mark.parametrize(("spoiled", "last"), [((), 3), (MID_EPOCH, 8)])
+def test_run_that_prefers_speed_names_the_steps_without_a_main_worker(
+    spoiled: tuple[str, ...], last: int
+) -> None:
+    run = lose_main(waits_for_main=False, spoiled=spoiled, work=0.05, replaced_after=1.0)
+    (result,) = run.results
+    assert result.main_gaps[0][0] == 0  # no meeting has shown that step to be complete
+    assert result.main_gaps[-1][1] == last
+
+
+@pytest.mark.parametrize("workers", [3, 4])
+def test_survivor_soon_replaces_a_main_worker_that_is_lost_with_another_host(workers: int) -> None:
+    times: list[float] = []
+
+    async def kill(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        times.append(run.loop.time())
+        if step == 2 and not run.faults:
+            for peer in replica.members[:2]:
+                run.crash(peer.name, seconds=1000.0)
+
+    run = train(kill, workers, main_setup=True, in_place=False, recovery_timeout=60.0)
+    assert run.sessions == 1
+    assert max(later - earlier for earlier, later in pairwise(times)) < 15
+
+
+@pytest.mark.parametrize("main_setup", [True, False])
+def test_main_worker_that_leaves_gracefully_leaves_no_gap(main_setup: bool) -> None:
+    async def terminate(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        if step == 1 and replica.is_main and not run.faults:
+            name = replica.me.name
+            run.disturb(inject(run.cluster, Fault(TERMINATE, 0.0, 100.0, name, name)))
+
+    run = train(terminate, 3, 8, work=0.1, main_setup=main_setup, in_place=False)
+    assert kinds(run, "left") == ["left"]
+    assert run.results[-1].main_gaps == []
 
 
 @pytest.mark.parametrize("foresees_end", [True, False])

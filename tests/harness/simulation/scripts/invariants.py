@@ -15,9 +15,10 @@ from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, has_checkp
 from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.errors import Fenced, ParamserverError, UserError
 from paramserver.rpc.wire.messages import Failure
+from paramserver.scheduler.messages import Place
 from tests.harness.simulation.loop import InvariantViolation, Process
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
-from tests.harness.simulation.scripts.script import LATEST_FILE, State, expected_weights
+from tests.harness.simulation.scripts.script import LATEST_FILE, STEP_FILE, State, expected_weights
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
 if TYPE_CHECKING:
@@ -51,6 +52,13 @@ class ScriptInvariants:
         self._run.events["granted claims"] += 1
         if other is not None and other.is_alive and other.group and not other.group.joined:
             self._fail(f"{other.name} and {worker.name} both run the main worker's set-up")
+
+    def after_boundary(self, worker: WorkerProcess, place: Place) -> None:
+        """Check that no worker trains on once it has agreed that the main worker's role is vacant."""
+        assert worker.replica is not None
+        must_wait = self._scenario.waits_for_main and place != "epoch_start"
+        if must_wait and worker.replica._plan.main is None:
+            self._fail(f"{worker.name} trains on without a main worker")
 
     def before_step(self, worker: WorkerProcess, step: int) -> None:
         """Check that no attempt repeats a step that an earlier attempt's checkpoint has."""
@@ -123,6 +131,7 @@ class ScriptInvariants:
             raise InvariantViolation(f"the final state is {final}, and not {expected}")
         if self._scenario.uses_main:
             self._check_main_worker()
+        self._check_gaps()
         state = run.state
         assert state is not None
         counted = (state["steps"], state["examples"], state["epochs"], state["validation"]["last"])
@@ -131,6 +140,24 @@ class ScriptInvariants:
             raise InvariantViolation(f"the scheduler has counted {counted}")
         if not (run.faults or self._scenario.lossy) and run.sessions == 1:
             self._check_undisturbed()
+
+    def _check_gaps(self) -> None:
+        """Check that the result names each step whose code under ``is_main`` was dropped."""
+        run = self._run
+        scenario = self._scenario
+        gaps = run.results[-1].main_gaps
+        run.events["gaps"] += len(gaps)
+        if gaps and not (scenario.uses_main and (run.faults or scenario.lossy or run.expelled)):
+            raise InvariantViolation(f"nothing was lost, but the result names {gaps}")
+        if not scenario.uses_main:
+            return
+        unsaved = {s for s in range(scenario.steps) if not Path(STEP_FILE.format(s)).exists()}
+        unclosed = {*range(STEPS_PER_EPOCH, scenario.steps + 1, STEPS_PER_EPOCH)} - run.closed
+        for step in sorted(unsaved | unclosed):
+            if not any(first <= step <= last for first, last in gaps):
+                raise InvariantViolation(
+                    f"the main worker's step {step} is lost, and not in {gaps}"
+                )
 
     def _check_main_worker(self) -> None:
         if not self._run.ends:

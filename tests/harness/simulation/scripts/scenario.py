@@ -78,6 +78,7 @@ class ScriptScenario:
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
         spoiled: The places at which a joining worker gets wrong weights.
         main_setup: True if the script asks in its set-up whether it is the main worker.
+        waits_for_main: The setting ``wait_for_main``.
         kills_main_in: The step in which the main worker dies.
         replaced_after: The seconds after which that worker is replaced.
         orphans_newcomer: True if all other workers die as the first spoiled worker joins.
@@ -117,6 +118,7 @@ class ScriptScenario:
     hosts: tuple[str, ...] = ()
     spoiled: tuple[Place, ...] = ()
     main_setup: bool = False
+    waits_for_main: bool = True
     kills_main_in: int | None = None
     replaced_after: float = 0.5
     orphans_newcomer: bool = False
@@ -253,6 +255,7 @@ class ScriptScenario:
             work=max(self.work, rng.choice((0.05, 0.2))),
             spoiled=rng.choice(((), MID_EPOCH, ALWAYS)),
             main_setup=rng.random() < 0.6,
+            waits_for_main=self.seed % 5 > 0,
             kills_main_in=rng.choice((None, 1, 2, rng.randrange(steps))),
             replaced_after=MUCH_LATER if has_survivor and rng.random() < 0.3 else 0.1,
             rolls_back_in=rng.randrange(steps) if rng.random() < 0.2 else None,
@@ -265,6 +268,7 @@ class ScriptScenario:
         return ScriptConfig.model_validate(
             {
                 "seed": self.seed,
+                "wait_for_main": self.waits_for_main,
                 "train": {
                     "microbatches": self.microbatches,
                     "compression": self.codec,

@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 
 LATEST_FILE = "latest.json"
 """The file that the main worker overwrites after each step, and at the script's end."""
+STEP_FILE = "step-{}"
+"""The file that the main worker creates in each step."""
 KEYS = np.sort(keys_of(np.arange(8)))
 """The rows of the sparse table. Each step adds 1 to all of them."""
 
@@ -171,6 +173,8 @@ class Script:
         file.write_text(json.dumps(asdict(self._state)))
 
     def _is_main(self) -> bool:
+        if self._scenario.uses_main:
+            self._group.note_main_code()
         if not (self._scenario.uses_main and self._group.is_main):
             return False
         if not self._has_setup:
@@ -187,6 +191,7 @@ class Script:
         self._state.place = place
         is_last = self._state.step == self._scenario.steps
         self._group.boundary(self._save, checkpoint=is_last, place=place)
+        self._run.invariants.after_boundary(self._worker, place)
 
     def _close_epoch(self) -> None:
         wait_for(self._run.before_closing(self._replica))
@@ -218,9 +223,14 @@ class Script:
         if scenario.has_rows:
             group.push_rows(step, (RowBlock(KEYS, np.full((len(KEYS), 1), -1, np.float32)),))
         if self._is_main():
+            self._worker.locate(STEP_FILE.format(step)).touch()
             self._write_latest(step)
         group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
         self._state.step += 1
+        if group.meets:
+            meeting = group.begin("the end of a step", 1, ())
+            while not isinstance(meeting.next(), Total):
+                meeting.finish([b""], 0)
         group.confirm()
 
     def _check_admission(self) -> None:
