@@ -13,6 +13,7 @@ which runs start or which workers a run gets (see `paramserver.cluster.leader`).
     advice          the names by which error messages refer to a run's settings
     messages        the requests and replies that workers, drivers and operators exchange with it
     run_document    the format of a run's status
+    gaps            the steps whose work was lost with a script's main worker
 
 Start reading at `paramserver.scheduler.machine.kinds`.
 """
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from paramserver.scheduler.advice import microbatches_option
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
+    from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
     from paramserver.scheduler.host import SchedulerHost
     from paramserver.scheduler.machine.kinds import StoredProgress, new_run, read_progress
     from paramserver.scheduler.machine.progress import SavedProgress
@@ -42,6 +44,5 @@ if TYPE_CHECKING:
         epoch_ends,
     )
     from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
-    from paramserver.scheduler.state.gaps import Gap, describe_gaps, merge_gaps
 else:
     __getattr__ = lazy_exports(__name__)

@@ -24,8 +24,8 @@ from paramserver.config import (
     encoded_size,
 )
 from paramserver.rpc import RequestMessage, message
+from paramserver.scheduler.gaps import MAX_GAPS
 from paramserver.scheduler.run_document import RunDocument, Validation
-from paramserver.scheduler.state.gaps import MAX_GAPS
 
 Increment = Annotated[int, Field(ge=0, le=1 << 40)]
 """A count that a worker reports, bounded so that the run's totals stay valid."""

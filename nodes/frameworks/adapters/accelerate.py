@@ -121,6 +121,8 @@ class Accelerator(accelerate.Accelerator):
         UserError: The settings ask for sharding, for further processes, or for steps that span epochs.
     """
 
+    log_with: list[Any]
+    trackers: list[Any]
     main_process_first = local_main_process_first = staticmethod(host_first)
 
     def __init__(self, *arguments: Any, microbatches: int | None = None, **options: Any) -> None:

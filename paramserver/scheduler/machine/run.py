@@ -15,12 +15,12 @@ from pydantic import ConfigDict, PlainSerializer, PlainValidator, with_config
 from paramserver.base import PeerId
 from paramserver.config import Phase, RunSpec
 from paramserver.errors import ParamserverError
+from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.instructions import EvictWorker, Instruction
 from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.machine.saved import SavedTotals
 from paramserver.scheduler.messages import BestWeights
 from paramserver.scheduler.run_document import EvictionCause, FollowDocument, Metrics, Validations
-from paramserver.scheduler.state.gaps import Gap
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, Worker
 from paramserver.scheduler.state.serialization import Spec

@@ -7,7 +7,6 @@ state of a run.
     workers           which workers have joined, have timed out or were evicted
     statistics        counts of steps and examples, metrics, and where the time went
     early_stopping    validation results, the time limit, and the detection of divergence
-    gaps              the steps whose work was lost with a script's main worker
     journal           the recent events that users see, such as epochs and evictions
     serialization     writes the state as JSON, and validates it when it is read
 """

@@ -74,7 +74,7 @@ class MainRole:
         skipped = self._skipped
         self.meets = any(note.wants_meetings for note in notes.values())
         self.is_leaving = any(note.is_leaving for note in notes.values())
-        if skipped.main in notes and notes[skipped.main].is_main:
+        if skipped.main is not None and skipped.main in notes and notes[skipped.main].is_main:
             returned_before = notes[skipped.main].returned_before
             skipped.complete(returned_before)
             step = self._session.step

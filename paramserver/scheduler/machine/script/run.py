@@ -8,9 +8,9 @@ from typing import Any
 
 from paramserver.config import MAX_TABLE_MICROBATCHES, ScriptRunSpec
 from paramserver.scheduler.dispatch.replicas import Replicas
+from paramserver.scheduler.gaps import Gap
 from paramserver.scheduler.machine.run import Details, Run
 from paramserver.scheduler.machine.script.saved import SavedScriptProgress, SavedScriptTotals
-from paramserver.scheduler.state.gaps import Gap
 from paramserver.scheduler.state.serialization import Spec
 from paramserver.scheduler.state.statistics import ScriptStatistics
 

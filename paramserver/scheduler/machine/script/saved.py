@@ -12,8 +12,8 @@ from pydantic import Field
 
 from paramserver.base import Count
 from paramserver.config import RateValue
+from paramserver.scheduler.gaps import MAX_GAPS
 from paramserver.scheduler.machine.progress import SavedProgress
-from paramserver.scheduler.state.gaps import MAX_GAPS
 from paramserver.scheduler.state.records import BoundedValidation
 from paramserver.scheduler.state.statistics import ScriptTotals
 

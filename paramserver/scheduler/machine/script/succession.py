@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from paramserver.base import PeerId
 from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
+from paramserver.scheduler.gaps import Gap, merge_gaps
 from paramserver.scheduler.machine.script.run import ScriptRun
-from paramserver.scheduler.state.gaps import Gap, merge_gaps
 
 MAX_LOST_SUCCESSORS = 3
 """A run stops waiting for a new main worker once this many candidates in a row were lost before they

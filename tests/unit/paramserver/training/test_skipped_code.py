@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from paramserver.base import PeerId
-from paramserver.scheduler.state.gaps import MAX_GAPS, Gap, describe_gaps, merge_gaps
+from paramserver.scheduler.gaps import MAX_GAPS, Gap, describe_gaps, merge_gaps
 from paramserver.training.replica.skipped import SkippedCode
 
 
