@@ -11,19 +11,56 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from nodes.frameworks.description import Description
 from paramserver.base import Floats, Span
 from paramserver.errors import TryAgain
+from paramserver.scheduler.messages import Cursor as Cursor
 from paramserver.scheduler.messages import Place as Place
+from paramserver.scheduler.messages import Readiness as Readiness
 from paramserver.training import StepSummary as StepSummary
 from paramserver.training import Total as Total
 
-SaveState = Callable[[Path], None]
-"""Writes the script's state to the given file; see `nodes.frameworks.state`."""
+
+class SaveState(Protocol):
+    """Writes the script's state to a file; see `nodes.frameworks.state`."""
+
+    def __call__(self, path: Path, /, *, preview: bool = False) -> None:
+        """Write the state or, with ``preview``, only what a newcomer needs to get ready."""
+
+
+class Joining(Protocol):
+    """What a newcomer uses to get ready while the members train."""
+
+    @property
+    def cursor(self) -> Cursor | None:
+        """The members' last known position. It is never beyond the state that this worker will get."""
+
+    @property
+    def must_wait_for_epoch(self) -> bool:
+        """True if an earlier process of this worker has failed, or fallen behind, within an epoch."""
+
+    @property
+    def preview_age(self) -> float:
+        """The seconds since the last preview arrived."""
+
+    def fetch_preview(self) -> Path:
+        """Return a preview from the members' next boundary. Do not call this after `await_state`."""
+
+    def await_cursor(self, known: Cursor | None, seconds: float) -> None:
+        """Wait for at most ``seconds`` until `cursor` differs from ``known``."""
+
+    def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
+        """Ask to be admitted, and return the state, or None as soon as `cursor` differs from ``known``.
+
+        The members then wait for this worker, which must treat the state as `Group.join` describes.
+        """
+
+    def report_lag(self, reason: str) -> None:
+        """Tell the user why this worker does not take part yet. ``reason`` follows its name."""
 
 
 class Collective(Protocol):
@@ -65,9 +102,11 @@ class Group(Protocol):
 
     Attributes:
         settings: The run's `nodes.frameworks.settings.ScriptConfig`, or None without a run.
+        joining: It is set by `join` if that returns a preview, and is None once the state has arrived.
     """
 
     settings: Any
+    joining: Joining | None
 
     @property
     def is_main(self) -> bool:
@@ -127,6 +166,14 @@ class Group(Protocol):
             A file that a `SaveState` has written at a boundary, or None to start at the script's top.
             The caller must go to that boundary, and continue as if `boundary` had just returned there.
             Until then it must not call `boundary`, `begin` or the methods that report.
+            If the others are already training, the file is only a preview, and `joining` is set.
+        """
+
+    def start_again(self, reason: str, *, waits_for_epoch: bool) -> NoReturn:
+        """Restart the script of a newcomer that cannot reach the members from where it is.
+
+        The user sees ``reason`` after the worker's name. ``waits_for_epoch`` becomes the next process's
+        `Joining.must_wait_for_epoch`.
         """
 
     def arrive(self) -> None:
@@ -198,6 +245,15 @@ class Group(Protocol):
     def report_step(self, summary: StepSummary) -> None:
         """Report a step that has ended, without blocking."""
 
+    def report_cursor(self, cursor: Cursor) -> None:
+        """Report the position after a step, for newcomers to follow, without blocking."""
+
+    def report_seeking(self, is_seeking: bool) -> None:
+        """Report that a seek in the data has drawn a batch, or has ended, without blocking.
+
+        A worker is not taken for hung while it does so. It may call this while it catches up.
+        """
+
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report that ``epoch`` (from 1, over all loops) has ended, without blocking."""
 
@@ -220,6 +276,7 @@ class LocalGroup:
     merged: Sequence[int] = ()
     settings: Any = None
     meets = False
+    joining: Joining | None = None
 
     def share(self, parts: int) -> Sequence[int]:
         """Return all parts."""
@@ -239,12 +296,17 @@ class LocalGroup:
         """Raise `TryAgain`, because there is no checkpoint to return to."""
         raise TryAgain(reason)
 
+    def start_again(self, reason: str, *, waits_for_epoch: bool) -> NoReturn:
+        """Raise `TryAgain`."""
+        raise TryAgain(reason)
+
     def _ignore(self, *arguments: Any, **options: Any) -> None:
         pass
 
     join = arrive = confirm = require_main_setup = boundary = at_exit = _ignore
     note_main_code = note_variables_shared = request_meetings = return_files = _ignore
     report_step = report_epoch = report_metrics = report_length = _ignore
+    report_cursor = report_seeking = _ignore
 
 
 class _LocalCollective:

@@ -349,6 +349,33 @@ class ReplicaPlan(NamedTuple):
         return place == self.hold or (self.awaits_main and place != "epoch_start")
 
 
+class Cursor(NamedTuple):
+    """Where a script's members are after a step. The scheduler only passes it on to newcomers.
+
+    Attributes:
+        position: The number and the iteration of each of their open loops.
+        batches: How many batches they have drawn from the data of the innermost loop.
+    """
+
+    position: Annotated[list[int], Field(max_length=64)]
+    batches: Increment
+
+
+class Preview(NamedTuple):
+    """Names a saved state from which a newcomer gets ready, while the members train on.
+
+    Attributes:
+        number: Its number within the attempt.
+        source: The member that saves it, or None for the checkpoint from which the attempt has started.
+    """
+
+    number: int
+    source: PeerId | None
+
+
+Readiness = Literal["step", "epoch_start"]
+"""Where a newcomer can take the members' state: at any boundary, or only at the start of an epoch."""
+
 MAX_RECORDS = 512
 """The most records in one report."""
 MAX_RECORDS_BYTES = 96 << 10
@@ -357,13 +384,16 @@ MIN_EVENT_BYTES = MAX_RECORDS_BYTES // 32
 """An epoch or a validation counts as at least this large, which also limits their number."""
 MAX_NAMED_METRICS = 5
 """The most metrics that one warning names."""
-Activity = Literal["script", "computing", "waiting", "ending"]
-"""What a script is doing: its own code, a microbatch, or waiting in a collective or at its end."""
+Activity = Literal["script", "seeking", "computing", "waiting", "ending"]
+"""What a script is doing: its own code, a seek in its data, a microbatch, or waiting in a collective
+or at its end.
+"""
 Rejection = Literal["deferred", "turned_away"]
 """What becomes of a worker that is not admitted: it tries again at an epoch's start, or it exits."""
-Outcome = Literal["done", "stopped", "left", "lost", "restarting", Rejection]
+Outcome = Literal["done", "stopped", "left", "lost", "restarting", "behind", Rejection]
 """How a script's worker ends. With "lost", it asks for another attempt from the last checkpoint. With
-"restarting", it starts its script again in order to become the main worker.
+"restarting", it starts its script again in order to become the main worker. With "behind", it does so
+in order to wait for the next epoch, because it could not catch up.
 """
 
 
@@ -441,6 +471,11 @@ class ReplicaProgress(NamedTuple):
         confirmed: True once it has shown that it agrees with the older workers.
         is_deferred: True if it has failed to join within an epoch, and must join at the start of one.
         holding: The kind of boundary at which it waits because of `ReplicaPlan.hold`.
+        cursor: If it is a member, its position.
+        saved_preview: The number of a preview that it has just offered, or 0.
+        wanted_preview: While it awaits or fetches a preview, the lowest number that it accepts; else 0.
+        readiness: Where it can enter the plan, once it has got ready from a preview.
+        lag: Why it cannot catch up, as a sentence for the user that follows its name.
         skipped_setup: True if its script has skipped set-up code that only the main worker runs.
         restart_obstacle: Why it cannot restart as `ReplicaPlan.restarting` asks, such as an edit to the
             script's code.
@@ -468,6 +503,11 @@ class ReplicaProgress(NamedTuple):
     confirmed: bool = False
     is_deferred: bool = False
     holding: Place | None = None
+    cursor: Cursor | None = None
+    saved_preview: Increment = 0
+    wanted_preview: Increment = 0
+    readiness: Readiness | None = None
+    lag: Annotated[str, Field(max_length=500)] | None = None
     skipped_setup: bool = False
     restart_obstacle: str | None = None
     main_gaps: Annotated[list[tuple[Increment, Increment]], Field(max_length=MAX_GAPS)] = []  # noqa: RUF012
@@ -504,6 +544,11 @@ class PlanState:
         steps: The steps that the scheduler has counted.
         place: If this worker is a newcomer, the kind of boundary at which its state was saved.
         can_resume: False if a failed admission suggests that the script would not resume exactly.
+        preview: The preview from which this worker gets ready, if it has no state yet.
+        cursor: For such a worker, the members' position.
+        fell_behind: True if an earlier process of this worker could not catch up within an epoch.
+        preview_request: The number of the preview that this member must save, or 0.
+        previews_in_use: The numbers of the previews that must not be deleted yet.
     """
 
     plan: ReplicaPlan | None = None
@@ -515,13 +560,24 @@ class PlanState:
     steps: int = 0
     place: Place | None = None
     can_resume: bool = True
+    preview: Preview | None = None
+    cursor: Cursor | None = None
+    fell_behind: bool = False
+    preview_request: int = 0
+    previews_in_use: list[int] = field(default_factory=list)
 
     @property
     def key(self) -> list[int]:
         """A summary of this state by which `AwaitPlan` detects changes that a worker must act on."""
         generation = self.plan.generation if self.plan is not None else 0
         flags = self.start is not None, self.stop, self.status != "running"
-        return [generation, self.checkpoint, *map(int, flags)]
+        key = [generation, self.checkpoint, *map(int, flags), self.preview_request]
+        key += [len(self.previews_in_use), *self.previews_in_use]
+        if self.preview is not None:
+            key.append(self.preview.number)
+        if self.cursor is not None:
+            key += self.cursor.position
+        return key
 
 
 @message(3010)

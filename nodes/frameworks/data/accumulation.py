@@ -46,7 +46,14 @@ class AccumulatingSource:
     def __init__(self, source: BatchSource, batches: int) -> None:
         self._source, self._batches = source, batches
         self.length = None if source.length is None else -(-source.length // batches)
-        self.state, self.restore, self.close = source.state, source.restore, source.close
+        self.data = source.data
+        self.state = source.state
+        self.close = source.close
+
+    @property
+    def drawn(self) -> int:
+        """The number of single batches that it has drawn."""
+        return self._source.drawn
 
     def next(self) -> JoinedBatches | None:
         """Draw the next step's batches, or return None at the end. The last step may have fewer."""

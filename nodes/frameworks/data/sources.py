@@ -9,13 +9,16 @@ which follow from the generators' state at the start of the pass and from the ba
 
 Nothing is taken on trust: the batches of a replay must match those that were drawn last. If they do
 not, as when a ``state_dict`` omits a shuffle buffer, the replay starts again from an earlier mark.
+
+A source that has already drawn batches does not go back to a mark, but draws only those that it lacks.
+A newcomer can therefore seek while the others train, and finish with the batches of their last steps.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -52,6 +55,7 @@ class BatchSource:
 
     Attributes:
         length: The number of batches, if the data tells it.
+        drawn: The number of batches that it has drawn.
         is_exhausted: True once `next` has returned None.
     """
 
@@ -60,7 +64,7 @@ class BatchSource:
         self.length = length_of(data)
         self.is_exhausted = False
         self._iterator: Iterator[StepExamples] | None = None
-        self._drawn = 0
+        self.drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
         self._recent: deque[Probe] = deque(maxlen=2 * MAX_MARK_INTERVAL)
         self._seeds = generators.new_seeds()
@@ -73,8 +77,8 @@ class BatchSource:
     def next(self) -> StepExamples | None:
         """Draw the next batch as a ``for`` loop would, or return None at the end."""
         self._marks = self._marks or [self._mark()]
-        interval = min(MAX_MARK_INTERVAL, 2 + self._drawn // 8)
-        if self._stateful is not None and self._drawn - self._marks[-1].drawn >= interval:
+        interval = min(MAX_MARK_INTERVAL, 2 + self.drawn // 8)
+        if self._stateful is not None and self.drawn - self._marks[-1].drawn >= interval:
             self._marks[1:] = [*self._marks[1:][-1:], self._mark()]
         if (examples := self._draw()) is not None:
             self._recent.append(self._identify(examples))
@@ -82,29 +86,32 @@ class BatchSource:
         return examples
 
     def state(self) -> Any:
-        """Return the current position in the data, for `restore` in a joining or resumed worker."""
-        return self._drawn, list(self._marks) or [self._mark()], list(self._recent), self._seeds
+        """Return the current position in the data, for `seek` in a joining or resumed worker."""
+        return self.drawn, list(self._marks) or [self._mark()], list(self._recent), self._seeds
 
-    def restore(self, tree: Any) -> None:
-        """Go to a position that `state` returned. The shared generators are left as they are.
+    def seek(self, tree: Any) -> Generator[None]:
+        """Go to a position that `state` returned, and yield after each batch on the way.
+
+        The shared generators are left as they are. A caller that stops early must close the result.
 
         Raises:
             UserError: This worker does not draw the same batches as the one that saved the position.
         """
-        drawn, self._marks, recent, self._seeds = tree
-        self._recent.extend(recent)
-        start, *later = self._marks
-        with self._generators.seeded(0):
-            marks = [*later[:-1], start]
-            if start.position is not None:
-                # It may describe the end of the previous pass, which a new iterator would ignore.
-                marks.append(start._replace(position=self._mark().position))
-            for mark in marks[:-1]:
-                with contextlib.suppress(Exception):  # the data may fail on its own state_dict
-                    if self._replay(mark, drawn):
-                        return
-            if not self._replay(marks[-1], drawn):
-                raise self._mismatch(drawn)
+        drawn, marks, recent, self._seeds = tree
+        try:
+            if self._iterator is not None and self.drawn <= drawn:
+                is_right = yield from self._draw_until(drawn, recent)
+            else:
+                is_right = yield from self._replay(marks, drawn, recent)
+        finally:
+            for owner, _ in _owners(self.data):
+                # A Hugging Face dataset would start every later pass from the loaded state, too.
+                if getattr(owner, "_starting_state_dict", None):
+                    owner._starting_state_dict = None
+        if not is_right:
+            raise self._mismatch(drawn)
+        self._marks = list(marks)
+        self._recent = deque(recent, self._recent.maxlen)
 
     def close(self) -> None:
         """End the pass."""
@@ -130,12 +137,12 @@ class BatchSource:
         )
 
     def _draw(self) -> StepExamples | None:
-        with self._generators.seeded(self._seeds.derive(self._drawn)):
+        with self._generators.seeded(self._seeds.derive(self.drawn)):
             if self._iterator is None:
                 self._iterator = self._open()
             examples = next(self._iterator, None)
         if examples is not None:
-            self._drawn += 1
+            self.drawn += 1
         return examples
 
     def _mark(self) -> _Mark:
@@ -144,34 +151,61 @@ class BatchSource:
         if self._stateful is not None:
             with contextlib.suppress(UserError):  # skipping needs no state
                 position = encode(self._stateful.state_dict(), framework)
-        return _Mark(self._drawn, private, position)
+        return _Mark(self.drawn, private, position)
 
-    def _replay(self, mark: _Mark, drawn: int) -> bool:
-        """Draw the batches from a mark up to ``drawn``. Return True if they are the expected ones."""
+    def _replay(
+        self, marks: Sequence[_Mark], drawn: int, recent: Sequence[Probe]
+    ) -> Generator[None, None, bool]:
+        """Like `_draw_until`, but start from the latest of ``marks`` that gives the right batches."""
+        start, *later = marks
+        usable = [mark for mark in later[:-1] if mark.position is not None]
+        usable.append(start)
+        if start.position is not None:
+            # It may describe the end of the previous pass, which a new iterator would ignore.
+            with self._generators.seeded(0):
+                usable.append(start._replace(position=self._mark().position))
+        for mark in usable[:-1]:
+            with contextlib.suppress(Exception):  # the data may fail on its own state_dict
+                self._return_to(mark)
+                if (yield from self._draw_until(drawn, recent)):
+                    return True
+        self._return_to(usable[-1])
+        return (yield from self._draw_until(drawn, recent))
+
+    def _return_to(self, mark: _Mark) -> None:
         framework = self._framework
-        if mark.drawn and mark.position is None:
-            return False
         owners = _owners(self.data)
-        own = [_private(*one, framework) for one in owners]
-        for (owner, _), values in zip(owners, decode(mark.private, framework, own), strict=False):
-            getattr(owner, "__dict__", {}).update(values.get("attributes", {}))
-        if self._stateful is not None and mark.position is not None:
-            self._stateful.load_state_dict(decode(mark.position, framework))
-        self._drawn, self._iterator = mark.drawn, None
-        if mark.drawn:  # the original iterator drew its seed at the start of the pass, not here
-            self._generators.seed(self._seeds.derive(0))
-            self._iterator = self._open()
-        for index in range(mark.drawn, drawn):
-            examples, known = self._draw(), drawn - index <= len(self._recent)
-            if examples is None or (
-                known and not self._identify(examples).matches(self._recent[index - drawn])
+        with self._generators.seeded(0):
+            own = [_private(*one, framework) for one in owners]
+            for (owner, _), values in zip(
+                owners, decode(mark.private, framework, own), strict=False
             ):
+                getattr(owner, "__dict__", {}).update(values.get("attributes", {}))
+            if self._stateful is not None and mark.position is not None:
+                self._stateful.load_state_dict(decode(mark.position, framework))
+            self.drawn = mark.drawn
+            self._iterator = None
+            self._recent.clear()
+            if mark.drawn:  # the original iterator drew its seed at the start of the pass, not here
+                self._generators.seed(self._seeds.derive(0))
+                self._iterator = self._open()
+
+    def _draw_until(self, drawn: int, recent: Sequence[Probe]) -> Generator[None, None, bool]:
+        """Draw up to batch ``drawn``. Return True if the last ones match ``recent``."""
+        while self.drawn < drawn:
+            missing = drawn - self.drawn
+            examples = self._draw()
+            if examples is None:
                 return False
-        for owner, _ in owners:
-            # A Hugging Face dataset would start every later pass from the loaded state, too.
-            if getattr(owner, "_starting_state_dict", None):
-                owner._starting_state_dict = None
-        return True
+            if missing > len(recent):
+                self._recent.clear()  # it must have no gap
+            else:
+                self._recent.append(self._identify(examples))
+                if not self._recent[-1].matches(recent[-missing]):
+                    return False
+            yield
+        # This also covers the batches that were drawn before the call.
+        return all(map(Probe.matches, reversed(self._recent), reversed(recent)))
 
 
 def length_of(data: Any) -> int | None:

@@ -14,6 +14,8 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `checks` and `split_check` verify with probes that a step does not depend on the workers.
 - `budget` limits the time that all checks take.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
+- `position` has its loops and counters, and `reading` opens a loop's data at the right batch.
+- `newcomer` gets a worker ready while the others train, and `pace` tells whether it can catch up.
 - `workers` passes values between the workers, and `main_worker` passes on the main one's decisions.
 - `admission` checks that a newcomer computes what the others do, and `drift` that their state is equal.
 - `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.

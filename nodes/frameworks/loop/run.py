@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from nodes.frameworks.data import (
-    AccumulatingSource,
     BatchSource,
     Part,
     length_of,
@@ -24,8 +23,11 @@ from nodes.frameworks.loop.backend import AdapterOptions, Backend
 from nodes.frameworks.loop.batch import Batch
 from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.drift import is_due
+from nodes.frameworks.loop.newcomer import Newcomer
+from nodes.frameworks.loop.position import END, Loop
+from nodes.frameworks.loop.reading import DataReader
 from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
-from nodes.frameworks.loop.script import END, Loop, Script, script_of
+from nodes.frameworks.loop.script import Script, script_of
 from nodes.frameworks.loop.splitting import Splitter
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import (
@@ -135,7 +137,7 @@ class Run:
         self._script = script
         self._context = StepContext(script, backend, options, phase, splitter)
         self._rounds = LocalRounds(self._context, outer) if outer else None
-        self._opened: set[tuple[int, ...]] = set()  # the loops whose data this worker has read
+        self._reader = DataReader(self._context)
         self._epochs_left = 1
         self.state = script.state.variables
         self.is_main = IsMain(script)
@@ -320,6 +322,8 @@ class Run:
                 loop.stop = script.rehearsal.cut(loop.position, first, "epochs")
                 values = values[: loop.stop]
             loop.length = len(values)
+            if script.joining is not None and loop.index != END:
+                Newcomer(script, script.joining, loop).choose_epoch()
             while loop.index < len(values):
                 self._end_round()
                 self._enter(loop, "epoch_start")
@@ -351,6 +355,7 @@ class Run:
             data, first = _extend_to_zero(data[start:])
             start = 0
         with script.open_loop(first) as loop:
+            source = self._reader.catch_up(loop, data)
             if loop.index == END:
                 return
             if script.rehearsal is not None:
@@ -362,7 +367,7 @@ class Run:
             if loop.index:  # the run's position counts, not that of the script's own checkpoint
                 start = 0
             script.seed(loop.position)
-            source = self._resume_source(loop, data, accumulate, start)
+            source = self._reader.open(loop, data, source)
             with contextlib.closing(source) as loop.source:
                 loop.length = None if source.length is None else min(source.length, loop.stop)
                 script.warn_of_lost_variables()
@@ -473,44 +478,6 @@ class Run:
         if admits:
             script.admit()
 
-    def _resume_source(
-        self, loop: Loop, data: Iterable[Any], accumulate: int, start: int
-    ) -> BatchSource:
-        """Open the data of a loop, at the loop's current index."""
-        script, first = self._script, self.step - max(loop.index, start)
-
-        def predict(index: int, count: int) -> list[Part]:
-            step, offset = first + index // accumulate, index % accumulate * count
-            counts = [count] * accumulate
-            spans = self._context.splitter.spans(counts)
-            return [
-                Part(part.start - offset, part.stop - offset, part.seed)
-                for i in script.group.share(len(spans))
-                for part in self._context.splitter.pieces(step, spans[i], counts)
-                if offset <= part.start < offset + count
-            ]
-
-        if isinstance(data, range):
-            return _Numbers(data, loop.index)  # type: ignore[return-value]
-        source: Any = self._context.backend.open_source(data, script.generators, predict)
-        if loop.index:
-            source.restore(script.saved_source)
-        elif not script.workers.is_alone:
-            self._share_source(loop, source)
-        self._opened.add(loop.position[::2])
-        return AccumulatingSource(source, accumulate) if accumulate > 1 else source  # type: ignore[return-value]
-
-    def _share_source(self, loop: Loop, source: BatchSource) -> None:
-        """Give the data's own state, such as a loader's generator, to workers that joined late."""
-        script, label = self._script, "the start of a loop over steps"
-        is_behind = script.skipped_steps > 0 and loop.position[::2] not in self._opened
-        if any(script.exchange(label, is_behind).values()):
-            state = script.workers.from_oldest(
-                label, None if is_behind else lambda: encode(source.state(), script.framework)
-            )
-            if is_behind and state is not None:
-                source.restore(decode(state, script.framework))
-
     def _end_step(self) -> None:
         progress = self._script.progress
         summary = self._context.end_step()
@@ -557,19 +524,3 @@ def _extend_to_zero(values: range) -> tuple[range, int]:
         return values, 0
     first, start = divmod(values.start, values.step)
     return range(start, values.stop, values.step), first
-
-
-class _Numbers:
-    """Stands in for the `BatchSource` of a loop over a range, whose position is the loop's index."""
-
-    def __init__(self, numbers: range, start: int) -> None:
-        self.length, self._numbers = len(numbers), iter(numbers[start:])
-
-    def next(self) -> int | None:
-        return next(self._numbers, None)
-
-    def state(self) -> None:
-        pass
-
-    def close(self) -> None:
-        pass

@@ -17,6 +17,7 @@ as when a large model labels the epoch's data, the worker fails the admission ch
 the start of an epoch, such as (1, 4), where it loads the whole state before the opening code.
 
 The state is saved only at a *boundary*: at the first ``prepare``, before an epoch, and between steps.
+While the others train on, a worker goes to a *preview* first; see `nodes.frameworks.loop.newcomer`.
 """
 
 from __future__ import annotations
@@ -24,18 +25,17 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Literal, Protocol, runtime_checkable
+from typing import Any, Literal, NoReturn, Protocol, runtime_checkable
 
-from nodes.frameworks.data import BatchSource
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Group, LocalGroup, Place
+from nodes.frameworks.group import Cursor, Group, Joining, LocalGroup, Place, Readiness
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.drift import Drift
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.phase import PhaseState
+from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
 from nodes.frameworks.loop.workers import NEWCOMER, Workers
 from nodes.frameworks.state import (
     Framework,
@@ -51,10 +51,6 @@ from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
-Position = tuple[int, ...]
-
-END = 1 << 62
-"""The iteration in the position that follows a loop."""
 MAX_ENDED_LOOPS = 16
 """The number of ended loops whose marks are kept, beside the first, which has set the variables."""
 EPOCH_MARK_BYTES = 32 << 20
@@ -82,83 +78,6 @@ class Rehearsal(Protocol):
         """Return the exclusive end of a shortened loop that begins at iteration ``first``."""
 
 
-@dataclass(eq=False)
-class Loop:
-    """The progress of a script's loop over epochs or steps that has begun and not yet ended.
-
-    Attributes:
-        position: The loop's position, without an iteration.
-        index: The current iteration. If the loop is skipped, it is `END`.
-        length: The iteration at which the loop will end, if that is known.
-        stop: The iteration at which a `Rehearsal` ends the loop, whatever its data.
-        children: The number of loops that have begun in the current iteration.
-        broadcasts: The number of broadcasts and barriers since the latest of those loops.
-        source: The data of a loop over steps.
-        can_grow: True once a loop over a range has run to its end. If the run is resumed with a longer
-            range, the loop goes on from there.
-        variable_ids: The `ScriptState.variable_ids` at the loop's start.
-    """
-
-    position: Position
-    index: int = 0
-    length: int | None = None
-    stop: int = END
-    children: int = 0
-    broadcasts: int = 0
-    source: BatchSource | None = None
-    can_grow: bool = False
-    variable_ids: dict[str, int] = field(default_factory=dict)
-
-
-@dataclass
-class Counters:
-    """The counters that a worker must share with the others. They are saved with the script's state.
-
-    Attributes:
-        steps: The number of finished steps, over all loops.
-        epochs: The number of finished epochs, over all loops.
-        epoch_sums: For each metric of the current epoch, its weighted sum and the sum of the weights.
-        phases: The state of each `Run`, by the position of its ``prepare``.
-        marks: What a joining worker needs at the places that it passes: the small parts of the state,
-            or the result of a broadcast.
-        admitted: The `Group.members` that have passed the admission check.
-        directories: The output directories of each adapter, by the position of its ``prepare``.
-    """
-
-    steps: int = 0
-    epochs: int = 0
-    epoch_sums: dict[str, tuple[float, float]] = field(default_factory=dict)
-    phases: dict[Position, PhaseState] = field(default_factory=dict)
-    marks: dict[Position, Any] = field(default_factory=dict)
-    admitted: list[str] = field(default_factory=list)
-    directories: dict[Position, dict[str, str]] = field(default_factory=dict)
-
-    def save(self) -> dict[str, Any]:
-        """Return the counters under the keys that checkpoints store, which never change."""
-        return {
-            "steps": self.steps,
-            "epochs": self.epochs,
-            "epoch_sums": self.epoch_sums,
-            "phases": {position: phase.save() for position, phase in self.phases.items()},
-            "marks": self.marks,
-            "admitted": self.admitted,
-            "directories": self.directories,
-        }
-
-    @staticmethod
-    def load(saved: dict[str, Any]) -> Counters:
-        """Return the counters that `save` has stored."""
-        return Counters(
-            steps=saved["steps"],
-            epochs=saved["epochs"],
-            epoch_sums=saved["epoch_sums"],
-            phases={position: PhaseState.load(one) for position, one in saved["phases"].items()},
-            marks=saved["marks"],
-            admitted=saved["admitted"],
-            directories=saved["directories"],
-        )
-
-
 class Script:
     """Tracks this process's position in its script, and lets it catch up after a join or resume.
 
@@ -176,7 +95,8 @@ class Script:
         admission_seconds: The duration of the last admission check.
         loop_check_seconds: The duration of the last check of a loop over microbatches.
         kind: This worker's `Description.kind`.
-        saved_source: The position in the data at which this worker has joined.
+        saved: The boundary of the last state or preview that this worker has got.
+        saved_source: The position in the data at which this worker has joined, until it is there.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
         before_save: Brings what is not in the state, such as sparse tables, to the state's step.
     """
@@ -200,7 +120,8 @@ class Script:
         self._phase_position: Position = ()
         self._position: Position | None = None
         self._snapshot: Snapshot | None = None
-        self._target: Position = ()
+        self._place: Place = "prepare"
+        self.saved: SavedBoundary
         self.budget, self.kind = Budget(), ""
         self._drift = Drift(self.state, self.workers, self.budget)
         self.saved_source: Any = None
@@ -220,7 +141,7 @@ class Script:
     @property
     def was_saved_in_loop(self) -> bool:
         """False if this worker is catching up to a state that was saved outside the script's loops."""
-        return self._snapshot is None or bool(self._snapshot.loop["in_loop"])
+        return self._snapshot is None or self.saved["in_loop"]
 
     @property
     def has_joined(self) -> bool:
@@ -257,9 +178,10 @@ class Script:
             self._position, self.kind = (), description.kind
             self._group.at_exit(self._save)
             if (path := self._group.join(description)) is not None:
-                self._snapshot = Snapshot(path, self.framework)
-                self._target, self.workers.group = self._snapshot.loop["position"], LocalGroup()
-                self.progress = Counters.load(self._snapshot.loop["progress"])
+                self.workers.group = LocalGroup()
+                self.aim_at(path)
+                if not self.saved["in_loop"]:  # such a preview leads nowhere
+                    self.await_state()
         position = self._phase_position = self._next_position()
         phases = self.progress.phases
         if not self.is_catching_up:
@@ -292,9 +214,76 @@ class Script:
         position = (*self.iteration, self.loops[-1].children)
         self.loops[-1].children += 1
         self.loops[-1].broadcasts = 0
-        if self.is_catching_up and position > self._target:
+        if self.is_catching_up and position > self.target:
             raise UserError(_OTHER_LOOPS)
         return position
+
+    # Catching up
+
+    @property
+    def joining(self) -> Joining | None:
+        """See `Group.joining`. It is None unless this worker has only a preview."""
+        return self._group.joining
+
+    @property
+    def target(self) -> Position:
+        """The position to which this worker is catching up."""
+        return self.saved["position"]
+
+    def aim_at(self, path: Path, loop: Loop | None = None) -> None:
+        """Catch up to the state or preview in ``path`` from now on, instead of any earlier preview.
+
+        ``loop`` is the innermost loop, if its first iteration has yet to begin.
+        """
+        self._snapshot = Snapshot(path, self.framework)
+        self.saved = self._snapshot.loop
+        self.require_reachable(self.target, loop)
+        progress = Counters.load(self.saved["progress"])
+        progress.adopt_phases(self.progress)
+        self.progress = progress
+        if loop is not None:
+            self._skip_ahead(loop)
+            if self.target[:-1] != loop.position:  # the script's code runs before the arrival
+                self.preload()
+
+    def _skip_ahead(self, loop: Loop) -> None:
+        depth = len(loop.position)
+        loop.index = self.target[depth] if self.target[:depth] == loop.position else END
+        self.main.is_repeating = loop.index == END
+
+    def require_reachable(self, position: Position, loop: Loop | None) -> None:
+        """Restart the script if ``position`` lies beyond an open epoch around ``loop``."""
+        for epochs in self.loops[1:]:
+            if epochs is not loop and position[: len(epochs.iteration)] != epochs.iteration:
+                self.start_again("has not caught up before the end of the epoch", loop)
+
+    def has_next_epoch(self, loop: Loop | None) -> bool:
+        """Return True if one of the open loops other than ``loop`` has a further iteration."""
+        return any(one is not loop and not one.is_in_last_iteration for one in self.loops[1:])
+
+    def start_again(self, reason: str, loop: Loop | None) -> NoReturn:
+        """Restart the script of a newcomer that cannot join within the epoch around ``loop``."""
+        waits = self.has_next_epoch(loop)
+        plan = "waits for the next epoch" if waits else "starts its script again"
+        self._group.start_again(f"{reason}, so it {plan}", waits_for_epoch=waits)
+
+    def await_state(self) -> None:
+        """If this worker has only a preview, make the members stand still until it arrives."""
+        while self.joining is not None:
+            readiness: Readiness = "epoch_start" if self.joining.must_wait_for_epoch else "step"
+            path = self.joining.await_state(readiness, self.joining.cursor)
+            if path is not None:
+                self.aim_at(path)
+
+    def preload_for_data(self) -> None:
+        """Load a preview's objects and variables, because the data of its loop may depend on them."""
+        assert self._snapshot is not None
+        self.preload()
+        self.state.preload_variables(self._snapshot)
+
+    def report_seeking(self, is_seeking: bool) -> None:
+        """See `Group.report_seeking`."""
+        self._group.report_seeking(is_seeking)
 
     # Loops
 
@@ -312,14 +301,12 @@ class Script:
         self.main.note_hidden_code()
         if len(self.loops) == 1:
             self.share_state()
-            if self.was_saved_in_loop or self._target[:1] != loop.position:
+            if self.was_saved_in_loop or self.target[:1] != loop.position:
                 self.preload()  # for the code that opens an epoch, or follows a skipped loop
             self.state.end_setup()
         loop.variable_ids = self.state.variable_ids()
         if self.is_catching_up:
-            depth = len(loop.position)
-            loop.index = self._target[depth] if self._target[:depth] == loop.position else END
-            self.main.is_repeating = loop.index == END
+            self._skip_ahead(loop)
         self.loops.append(loop)
         try:
             yield loop
@@ -331,11 +318,13 @@ class Script:
     def _end_loop(self, loop: Loop) -> None:
         marks, end = self.progress.marks, (*loop.position, END)
         if self._snapshot is not None:
-            if end == self._target:  # the run is resumed although its script had ended
+            if end == self.target:  # the run is resumed although its script had ended
                 self.boundary(end)
             self.mark(end)
             self.seed(end)
             return
+        if len(self.loops) > 1:
+            self.loops[-1].inner_lengths[loop.position[-1]] = loop.index
         self._forget(loop.position)
         self.mark(end)
         self.seed(end)
@@ -365,6 +354,8 @@ class Script:
         self._forget((*loop.position, loop.index))
         loop.index += 1
         loop.children = loop.broadcasts = 0
+        if loop.source is not None:
+            self.group.report_cursor(Cursor([*loop.iteration], loop.source.drawn))
 
     def seed(self, position: Position) -> None:
         """Seed the global generators for the code that follows a position.
@@ -498,17 +489,18 @@ class Script:
         trains with the others from then on.
         """
         self._position = position
+        self._place = place
         if not self.is_catching_up:
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
-        elif position == self._target:
+        elif position == self.target and self.joining is None:
             self._arrive()
 
     def _arrive(self) -> None:
         assert self._snapshot is not None
-        saved = self._snapshot.loop
+        saved = self.saved
         self.state.load(self._snapshot, final=True)
         if not saved["in_loop"]:  # the code after the last loop is going to run again
-            self.mark((self._target[0], END))
+            self.mark((self.target[0], END))
         for phase in self.progress.phases.values():
             phase.marked_step = None
         self._snapshot, self.saved_source = None, saved["source"]
@@ -533,21 +525,43 @@ class Script:
         if saved and (advice := suspects.advice(saved, suspects.fingerprints(self.state))):
             log.warning(f"the script may not continue as it would have without the resume{advice}")
 
-    def _save(self, path: Path) -> None:
+    def _save(self, path: Path, *, preview: bool = False) -> None:
         if self.is_catching_up:
             raise UserError("the script has ended before the loop in which its state was saved")
-        if (check := self.check_state()) is not None:
-            check()
-        self.before_save()
-        source = self.loops[-1].source if self._position and self._position[-1] != END else None
-        tree = {
-            "position": self._position,
-            "progress": self.progress.save(),
-            "in_loop": len(self.loops) > 1,
-            "suspects": suspects.fingerprints(self.state),
-            "source": source.state() if source is not None else None,
-        }
-        self.state.save(path, tree, self.loops[-1].variable_ids)
+        if not preview:
+            if (check := self.check_state()) is not None:
+                check()
+            self.before_save()
+        # The code after a finished loop may use the trained model, as when it makes a teacher of it.
+        is_light = preview and not any(position[-1] == END for position in self.progress.marks)
+        self.state.save(
+            path, self._describe_boundary(), self.loops[-1].variable_ids, light=is_light
+        )
+
+    def _describe_boundary(self) -> SavedBoundary:
+        assert self._position is not None
+        loop = self.loops[-1]
+        saved = SavedBoundary(
+            position=self._position,
+            place=self._place,
+            progress=self.progress.save(),
+            in_loop=len(self.loops) > 1,
+            length=loop.length,
+            source=self.saved_source,
+            iterator=None,
+            suspects=self._saved_suspects or suspects.fingerprints(self.state),
+        )
+        if loop.source is None or self._position[-1] == END:
+            return saved
+        saved["source"] = loop.source.state()
+        # The data may have no length, or the script may leave the loop early.
+        previous = self.loops[-2].inner_lengths.get(loop.position[-1], 0)
+        if previous >= loop.index:
+            saved["length"] = previous
+        if isinstance(loop.source.data, Iterator):
+            names = (name for name, one in suspects.iterators().items() if one is loop.source.data)
+            saved["iterator"] = [None, *names][-1]  # the outermost, which may precede the epochs
+        return saved
 
 
 script_of = cache(Script)

@@ -44,6 +44,8 @@ from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
 FORMAT = StoredFormat("paramserver-script-state", version=4, oldest=4)
+MAX_LIGHT_BYTES = 4 << 20
+"""The most bytes of a model, an optimizer or a variable of each step that a light file includes."""
 _RUN_STATE = "run.state"
 
 
@@ -175,23 +177,45 @@ class ScriptState:
 
     # The state file
 
-    def save(self, path: Path, loop: Any, loop_ids: Mapping[str, int] = {}) -> None:
+    def save(
+        self, path: Path, loop: Any, loop_ids: Mapping[str, int] = {}, *, light: bool = False
+    ) -> None:
         """Write the registered state to a file, with ``loop``, the script's position and counters.
 
         ``loop_ids`` are the `variable_ids` at the start of the innermost loop. A variable that has
         not been rebound since then will be loaded in place, because a dataset that the script has
         built at the start of the epoch may refer to it.
 
+        A ``light`` file lacks the large values that each step changes: models, optimizers, and rebound
+        variables, as in JAX. It cannot be the final state that a worker loads.
+
         Raises:
             UserError: An object or ``run.state`` has come to hold something that cannot be saved.
             NotReady: The file cannot be written.
         """
         framework = self.framework
+        ids = self.variable_ids().items() & (loop_ids or self._initial_ids).items()
+        in_place = sorted(name for name, _ in ids)
+        objects = self._living()
+        variables = self.named_variables()
+        if light:
+            objects = {
+                key: (label, value)
+                for key, (label, value) in objects.items()
+                if not (self._is_trained(value) and self._is_large(value, label))
+            }
+            variables = {
+                name: value
+                for name, value in variables.items()
+                if name in in_place or not self._is_large(value, name)
+            }
         tensors: dict[str, Any] = {}
         stored: dict[Hashable, str | int] = {
             framework.address(tensor): self._frozen[key]
             for key, tensor in self._frozen_tensors()
-            if key in self._frozen and self._frozen[key] == self._checksum(tensor)
+            if key[0] in objects
+            and key in self._frozen
+            and self._frozen[key] == self._checksum(tensor)
         }
 
         def store(tensor: Any, _: str) -> str | int:
@@ -202,14 +226,13 @@ class ScriptState:
             return stored[address]
 
         packer = Packer(framework, store, identities=True)
-        ids = self.variable_ids().items() & (loop_ids or self._initial_ids).items()
         tree = {
-            "in_place": sorted(name for name, _ in ids),
+            "in_place": in_place,
             "objects": [
                 [key, label, key in self._latest, packer.pack(value, label)]
-                for key, (label, value) in self._living().items()
+                for key, (label, value) in objects.items()
             ],
-            "variables": self._pack(packer, self.named_variables()),
+            "variables": self._pack(packer, variables),
             "generators": encode(Generators(framework).get(), framework),
             "loop": encode(loop, framework),
             "format": framework.format,
@@ -220,6 +243,14 @@ class ScriptState:
         stream_safetensors(
             path, infos, {"format": FORMAT.tag}, lambda name: framework.to_bytes(tensors[name])
         )
+
+    def _is_trained(self, value: Any) -> bool:
+        """Return True for a model, an optimizer, or a container of them."""
+        captured = filter(None, map(self.framework.capture, contents([value])))
+        return any(kind != "object" for kind, _ in captured)
+
+    def _is_large(self, value: Any, name: str) -> bool:
+        return sum(self._tensor_sizes(value, name).values()) > MAX_LIGHT_BYTES
 
     def load(self, snapshot: Snapshot, *, final: bool) -> None:
         """Load a snapshot, in place where possible.
@@ -268,6 +299,15 @@ class ScriptState:
             if name in names:
                 with contextlib.suppress(UserError):
                     self._load_variable(unpacker, name, node, in_place=in_place)
+
+    def preload_variables(self, snapshot: Snapshot) -> None:
+        """Load the variables as the final `load` would, but skip any that cannot be loaded."""
+        unpacker = self._unpacker(snapshot, self.tensor_addresses())
+        for name, node, _ in snapshot.tree["variables"]:
+            with contextlib.suppress(UserError):
+                self._load_variable(
+                    unpacker, name, node, in_place=name in snapshot.tree["in_place"]
+                )
 
     def _unpacker(self, snapshot: Snapshot, protected: Collection[Hashable] = ()) -> Unpacker:
         def fetch(stored: str | int, into: Any, name: str) -> Bytes | None:

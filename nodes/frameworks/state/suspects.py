@@ -61,6 +61,19 @@ def fingerprints(state: ScriptState) -> dict[str, int]:
     return found
 
 
+def iterators() -> dict[str, Iterator[Any]]:
+    """Return the iterators among the script's variables and its own objects' attributes, by name.
+
+    A newcomer uses the name to find a stream early. If it finds none, it seeks in that stream later.
+    """
+    values = dict(_variables())
+    for name, owner in list(values.items()):
+        if type(owner) in NAMESPACES or is_user_defined(type(owner)):
+            with contextlib.suppress(Exception):  # see `fingerprints`
+                values |= {f"{name}.{key}": value for key, value in vars(owner).items()}
+    return {name: value for name, value in values.items() if issubclass(type(value), Iterator)}
+
+
 def differing(first: Mapping[str, int], second: Mapping[str, int]) -> list[str]:
     """Return the variables that two results of `fingerprints` both have, but with different values."""
     return [name for name, value in first.items() if second.get(name, value) != value]

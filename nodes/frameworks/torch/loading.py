@@ -11,7 +11,7 @@ import contextlib
 import warnings
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -196,11 +196,11 @@ class _Sampled(BatchSource):
         probe = None if self._last is None else self._last.probe(0)
         return position, probe
 
-    def restore(self, tree: Any) -> None:
+    def seek(self, tree: Any) -> Generator[None]:
         position, probe = tree
-        super().restore(position)
+        yield from super().seek(position)
         if self._last is not None and not self._last.probe(0).matches(probe):
-            raise self._mismatch(self._drawn)
+            raise self._mismatch(self.drawn)
 
     def close(self) -> None:
         super().close()

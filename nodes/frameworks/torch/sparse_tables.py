@@ -105,6 +105,8 @@ class SparseTables:
 
     def push(self) -> int:
         """Push the row gradients of all finished steps to the shards, and return the table's step."""
+        if self._modules:  # the shards have only the rows of the members' current step
+            self._script.await_state()
         steps: int = self._script.progress.steps
         if self._table_step is None:  # a worker saves its state only after this method
             self._table_step = steps

@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import NoReturn, TypeVar
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Place, SaveState
+from nodes.frameworks.group import Cursor, Joining, Place, SaveState
 from nodes.frameworks.messages import SETUP
 from nodes.frameworks.worker.identity import UserCode
+from nodes.frameworks.worker.joining import ClusterJoining
 from nodes.frameworks.worker.peer import WorkerPeer
 from paramserver.base import Floats, Span
 from paramserver.config import Keys, RowBlock, Rows
@@ -64,6 +65,7 @@ class ClusterGroup:
         self._tasks: set[asyncio.Task[None]] = set()
         self._save: SaveState | None = None
         self._start: Path | None = None
+        self.joining: Joining | None = None
         self._is_confirmed = False
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.code: UserCode
@@ -120,10 +122,27 @@ class ClusterGroup:
         self._worker.standing.find_restart_obstacle = self.code.describe_edit
         self._replica = self._call(partial(self._worker.join, description))
         self._start = self._replica.start
+        if self._replica.has_preview:
+            self.joining = ClusterJoining(self._replica, self._call, self._replace_start)
         self._worker.on_join()
         if self._start is None:
             self._output.step = 0
         return self._start
+
+    def _replace_start(self, file: Path) -> None:
+        """Delete the last preview, because ``file`` is a newer one, or the state."""
+        assert self._start is not None
+        self._start.unlink(missing_ok=True)
+        self._start = file
+        if not self._replica.has_preview:
+            self.joining = None
+
+    def start_again(self, reason: str, *, waits_for_epoch: bool) -> NoReturn:
+        """See `Group.start_again`."""
+        self._call(
+            partial(self._replica.joins.start_again, reason, waits_for_epoch=waits_for_epoch)
+        )
+        raise AssertionError("the replica has not ended")
 
     def arrive(self) -> None:
         """See `Group.arrive`."""
@@ -181,6 +200,10 @@ class ClusterGroup:
         self.arrive()
         if self._call(partial(self._replica.boundary, checkpoint=checkpoint, place=place)):
             self._publish(save)
+        number = self._replica.joins.due_preview
+        if number is not None and place != "prepare":
+            file = self._write(save, preview=True)
+            self._call(partial(self._replica.joins.offer_preview, number, file))
 
     def at_exit(self, save: SaveState) -> None:
         """See `Group.at_exit`."""
@@ -202,11 +225,16 @@ class ClusterGroup:
         self._call(self._replica.end)
         self._publish(self._save)
 
-    def _publish(self, save: SaveState) -> None:
+    def _write(self, save: SaveState, *, preview: bool) -> Path:
         try:
-            save(file := self._worker.files.new())
+            file = self._worker.files.new()
+            save(file, preview=preview)
         except OSError as error:
             raise NotReady(f"cannot save the script's state: {error}") from None
+        return file
+
+    def _publish(self, save: SaveState) -> None:
+        file = self._write(save, preview=False)
         self._worker.project.capture()
         if not self.is_main:  # the state may be for a main worker, whose output begins here
             self._call(self._worker.send_output)
@@ -252,6 +280,14 @@ class ClusterGroup:
         """See `Group.report_step`."""
         self._output.step = summary.step + 1
         self._post(partial(self._replica.report_step, summary), wake=False)
+
+    def report_cursor(self, cursor: Cursor) -> None:
+        """See `Group.report_cursor`."""
+        self._post(partial(self._replica.report_cursor, cursor), wake=False)
+
+    def report_seeking(self, is_seeking: bool) -> None:
+        """See `Group.report_seeking`."""
+        self._post(partial(self._replica.report_seeking, is_seeking))
 
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """See `Group.report_epoch`."""

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from paramserver.base import PeerId
 from paramserver.scheduler.advice import microbatches_option
 from paramserver.scheduler.dispatch.balancing import planned_shares
-from paramserver.scheduler.messages import Place, ReplicaPlan, ReplicaProgress
+from paramserver.scheduler.dispatch.previews import Previews
+from paramserver.scheduler.messages import Place, Readiness, ReplicaPlan, ReplicaProgress
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer
 from paramserver.scheduler.state.workers import Workers
@@ -51,7 +52,9 @@ class Replicas:
         published: The plan for whose joiners the source has published its state.
         published_at: The place at which it has saved that state.
         newcomers: The replicas that are not confirmed yet, each with the place at which it has joined.
-        deferred: The workers that have failed to join within an epoch, and are not members yet.
+        previews: What the workers outside the plan get ready from.
+        deferred: The workers that enter the plan once the members hold at the start of an epoch.
+        behind: The names of the workers that could not catch up within an epoch, until they join.
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
         vacancy: The search for a main worker, if there is one.
         main_left_at: See `ReplicaPlan`.
@@ -66,7 +69,9 @@ class Replicas:
     published: ReplicaPlan | None = None
     published_at: Place = "step"
     newcomers: dict[Peer, Place] = field(default_factory=dict)
+    previews: Previews = field(default_factory=Previews)
     deferred: list[Peer] = field(default_factory=list)
+    behind: list[str] = field(default_factory=list)
     has_rejected: bool = False
     vacancy: Vacancy | None = None
     main_left_at: int | None = None
@@ -78,6 +83,12 @@ class Replicas:
     def joiners(self) -> list[PeerId]:
         """The workers in the plan that are still waiting for another worker's state to start from."""
         return [peer for peer in self.plan.members if peer not in self.starts] if self.plan else []
+
+    @property
+    def outside(self) -> list[PeerId]:
+        """The active workers that are not in the plan."""
+        members = set(self.plan.members if self.plan else ())
+        return [peer for peer in self.progress if peer not in members]
 
     @property
     def confirmed(self) -> list[PeerId]:
@@ -98,6 +109,7 @@ class Replicas:
         del self.progress[peer]
         self.starts.pop(peer, None)
         self.newcomers.pop(peer, None)
+        self.previews.assigned.pop(peer, None)
 
     def found(self, founder: PeerId, microbatches: int) -> None:
         """Create the attempt's first plan, in which ``founder`` is the only worker and the main one.
@@ -122,33 +134,74 @@ class Replicas:
             return False
         admitted = [peer for peer in self.joiners if peer in plan.members]
         self.starts |= dict.fromkeys(admitted, plan)
+        for peer in admitted:
+            self.previews.assigned.pop(peer, None)
         # A worker that joins at `prepare` skips nothing, so its state is as good as the founder's.
         if self.published_at != "prepare":
             self.newcomers |= dict.fromkeys(admitted, self.published_at)
         self.published = None
         return bool(admitted)
 
-    def choose_members(self, workers: Workers, now: float) -> list[PeerId]:
+    def choose_members(self, workers: Workers, now: float, *, is_starting: bool) -> list[PeerId]:
         """Return the workers for the next plan: the current members that are active, then new ones.
 
-        A worker that can join only at the start of an epoch is listed in `deferred` until the others
-        wait there.
+        The members wait for every worker in the plan, so a worker enters it only once it is ready.
+        There are two exceptions: the workers of an attempt that ``is_starting``, and the successor of
+        a lost main worker. A worker that can join only at the start of an epoch is listed in `deferred`
+        until the others wait there.
         """
         assert self.plan is not None
         members = [peer for peer in self.plan.members if peer in workers.active]
-        known = set(members)
         deferred = []
-        for peer in self.progress:
-            if peer in known:
+        for peer in self.outside:
+            readiness = self._readiness(peer, members, is_starting=is_starting)
+            if readiness is None:
                 continue
-            if not self.progress[peer].is_deferred or self.is_holding("epoch_start"):
+            if readiness == "step" or self.is_holding("epoch_start"):
                 members.append(peer)
+                self.behind = [name for name in self.behind if name != peer.name]
                 continue
             deferred.append(peer)
-            if peer not in self.deferred:
+            has_tried = self.progress[peer].is_deferred or peer.name in self.behind
+            if has_tried and peer not in self.deferred:
                 workers.journal.record_worker("deferred", peer.name, now)
         self.deferred = deferred
         return members
+
+    def _readiness(
+        self, peer: PeerId, members: list[PeerId], *, is_starting: bool
+    ) -> Readiness | None:
+        """Return where a worker outside the plan may join ``members``, or None if it may not yet."""
+        progress = self.progress[peer]
+        is_at_prepare = peer not in self.previews.assigned
+        if self._needs_successor(members):
+            # A worker with a preview has begun its set-up as an ordinary worker.
+            if not is_at_prepare or progress.skipped_setup:
+                return None
+            return "epoch_start" if progress.is_deferred else "step"
+        if is_starting and is_at_prepare and not progress.is_deferred:
+            return "step"
+        return progress.readiness
+
+    def _needs_successor(self, members: list[PeerId]) -> bool:
+        """Return True if none of ``members`` can be the main worker; see `choose_main`."""
+        assert self.plan is not None
+        return all(
+            self.progress[peer].skipped_setup
+            for peer in members
+            if peer in (self.plan.main, members[0]) or peer not in self.starts
+        )
+
+    def update_previews(self, *, resumed: bool) -> bool:
+        """Provide previews for the workers that stay outside the plan; return True on any change."""
+        assert self.plan is not None
+        wanted = {
+            peer: self.progress[peer].wanted_preview
+            for peer in self.outside
+            if self.progress[peer].wanted_preview and peer not in self.deferred
+        }
+        source = self.plan.source or self.plan.members[0]
+        return self.previews.update(wanted, source, resumed=resumed)
 
     def _assign_roles(
         self, members: list[PeerId], main: PeerId | None, *, waits_for_main: bool

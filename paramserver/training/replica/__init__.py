@@ -2,6 +2,7 @@
 
 - `interface` has the values that a replica exchanges with its script, and the `StateStore`.
 - `role` joins a run from a peer. Start reading there.
+- `joining` fetches a worker's previews and its first state, and offers previews to later workers.
 - `replica` adopts plans and saves the script's state at its boundaries.
 - `session` follows the scheduler's plans and reports to it, and owns the replica's tasks.
 - `standing` decides what becomes of a worker that fails after it has joined.

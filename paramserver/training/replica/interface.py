@@ -68,10 +68,10 @@ class StateKey(NamedTuple):
 
     Attributes:
         purpose: What the others need it for.
-        number: For an admission, the generation of the plan that admits them.
+        number: For an admission, the generation of the plan that admits them. Previews count up.
     """
 
-    purpose: Literal["admission"]
+    purpose: Literal["admission", "preview"]
     number: int
 
     def __str__(self) -> str:

@@ -15,7 +15,15 @@ import numpy as np
 from paramserver.base import Floats, PeerId, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
-from paramserver.scheduler.messages import Outcome, Place, ReplicaPlan, RoleNote, ScriptRecord
+from paramserver.scheduler.messages import (
+    Cursor,
+    Outcome,
+    Place,
+    Readiness,
+    ReplicaPlan,
+    RoleNote,
+    ScriptRecord,
+)
 from paramserver.shard.reducer.messages import MAX_PARTS
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
 from paramserver.training.replica.interface import (
@@ -25,6 +33,7 @@ from paramserver.training.replica.interface import (
     StepSummary,
     Total,
 )
+from paramserver.training.replica.joining import JoinProtocol, Start
 from paramserver.training.replica.layout import merged_shares, parts_of
 from paramserver.training.replica.main_role import MainRole
 from paramserver.training.replica.rows import ReplicaRows
@@ -66,13 +75,18 @@ class ScriptReplica:
         spec: The run.
         start: The state to continue from, or None to start at the script's top. The script must go to
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
+            If `has_preview` is true, it is only a preview, and `await_state` returns the state.
+        joins: Fetches and offers previews.
         main_role: Keeps account of the code that only the main worker runs.
     """
 
     def __init__(
-        self, session: Session, store: StateStore, plan: ReplicaPlan, start: Path | None
+        self, session: Session, store: StateStore, joins: JoinProtocol, preview: Path | None
     ) -> None:
-        self.spec, self.start = session.spec, start
+        plan = session.latest
+        self.spec = session.spec
+        self.start = preview
+        self.joins = joins
         self._session = session
         self._store = store
         self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
@@ -85,16 +99,45 @@ class ScriptReplica:
         self._purpose, self._leaving = _Purpose(), False
         self._publishing: asyncio.Task[None] | None = None
         self._checkpoint, self._retry_at = 0, 0.0  # the last requested checkpoint that was saved
-        session.generation, session.step = plan.generation, session.state.steps
-        session.source = plan.source
+        self._is_admitting = False  # from a boundary that admits workers until the next collective
         self._declined = 0  # the generation of the last plan whose request to restart was declined
-        session.observe()
-        self._was_main = session.is_main  # at the last boundary, or at the end of a later step
+        self._was_main = False  # at the last boundary, or at the end of a later step
         session.changes.subscribe(self._follow)
         self._checkpoint_step: int | None = None  # of the last checkpoint, once it is published
         self._closing_step: int | None = None  # of the last boundary, if it asked for a checkpoint
         self._is_stopping = False
         session.spawn(self._stop_between_boundaries())
+        if joins.start is not None:
+            self._enter(joins.start)
+
+    def _enter(self, start: Start) -> None:
+        """Take part under the plan that has admitted this worker."""
+        session = self._session
+        self.start = start.file
+        self._plan = start.plan
+        self._offered = start.plan
+        self.main_role = MainRole(session, start.plan)
+        if session.standing.skipped_setup:
+            self.main_role.request_meetings()
+        session.has_preview = False
+        session.generation = start.plan.generation
+        session.step = session.state.steps
+        session.source = start.plan.source
+        session.observe()
+        self._was_main = session.is_main
+
+    @property
+    def has_preview(self) -> bool:
+        """True while this worker gets ready. It must not pass boundaries or begin collectives."""
+        return self._session.has_preview
+
+    async def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
+        """Ask to be admitted, and return the members' state, or None once they are past ``known``."""
+        await self.joins.await_start(readiness, known)
+        if self.joins.start is None:
+            return None
+        self._enter(self.joins.start)
+        return self.start
 
     @cached_property
     def rows(self) -> ReplicaRows:
@@ -330,6 +373,7 @@ class ScriptReplica:
         self.main_role.adopt(plan)
         session.report_soon()
         joins = any(plan.members[rank] not in old.members for rank in session.live(plan))
+        self._is_admitting = joins
         return plan if joins else None
 
     async def _ask_to_save(self, purpose: _Purpose) -> bool:
@@ -491,6 +535,7 @@ class ScriptReplica:
             self._buffer = aligned(size)
         # A joiner knows only the plan under which it starts, so the count restarts with each plan.
         session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
+        self._is_admitting = False
         role = self.main_role.check_in(leaving=self._leaving)
         call = Call(session.collective, label, parts, tuple(sizes), note, role)
         residual = self._residual(stream, call.sizes) if stream else None
@@ -529,6 +574,17 @@ class ScriptReplica:
         self._was_main = self.is_main
         session.end_step(summary.step, *summary.local)
 
+    def report_cursor(self, cursor: Cursor) -> None:
+        """Report the script's position after a step."""
+        # A joiner cannot go back in its data, and a step without a collective does not wait for it.
+        if not self._is_admitting:
+            self._session.cursor = cursor
+
+    def report_seeking(self, is_seeking: bool) -> None:
+        """Report that the script has drawn a batch on its way to a position, or has got there."""
+        self._session.set_activity("seeking" if is_seeking else "script")
+        self._session.record_progress()
+
     def report_epoch(self, epoch: int, metrics: Mapping[str, float]) -> None:
         """Report that ``epoch`` (from 1, over all loops) has ended."""
         record = ScriptRecord("epoch", self._session.step, epoch).with_metrics(metrics)
@@ -552,6 +608,8 @@ class ScriptReplica:
 
     def leave(self) -> None:
         """Leave the run at the next boundary. The last replica saves a checkpoint first."""
+        if self.has_preview and not self._leaving:
+            self._session.spawn(self._say_goodbye("left"))
         self._leaving = True
         self._session.changes.notify()
 

@@ -7,14 +7,14 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 from paramserver.base import POLL_INTERVAL, Backoff, Notifier, cancel_and_wait, new_identity
 from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
-from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
+from paramserver.errors import RunEnded, TryAgain
 from paramserver.training.context import PeerContext, wait_for_primaries
-from paramserver.training.replica.interface import StateKey, StateStore
+from paramserver.training.replica.interface import StateStore
+from paramserver.training.replica.joining import JoinProtocol
 from paramserver.training.replica.replica import ScriptReplica
 from paramserver.training.replica.session import Session
 from paramserver.training.replica.standing import Standing
@@ -81,9 +81,9 @@ class ScriptRole:
             await cancel_and_wait(heartbeats)
 
     async def join(self, store: Callable[[ScriptRunSpec], StateStore]) -> ScriptReplica:
-        """Wait for the run, join it, and fetch the state to start from. Call this once.
+        """Wait for the run, join it, and fetch the state or the preview to start from. Call this once.
 
-        Until it has a state, the worker follows the run from attempt to attempt, and joins again if it
+        Until it has either, the worker follows the run from attempt to attempt, and joins again if it
         is evicted. ``store`` returns the store of an attempt.
 
         Raises:
@@ -143,30 +143,9 @@ class ScriptRole:
 
 
 async def _start(session: Session, store: StateStore) -> ScriptReplica:
-    """Wait until the scheduler lets a worker start, and fetch its state."""
-    session.spawn(store.serve())
-    await session.until(lambda: session.state.start)
-    plan = session.state.start
-    assert plan is not None
-    session.standing.joined_at = session.state.place
-    start: list[Path | None] = []
-
-    async def fetch() -> None:
-        is_founder = plan.generation == 1
-        key = None if is_founder else StateKey("admission", plan.generation)
-        try:
-            start.append(await store.fetch(key, session.record_progress))
-        except UserError as error:
-            session.fail(error)
-        except ParamserverError as error:
-            raise TryAgain(f"could not fetch the script's state: {error}") from error
-        session.changes.notify()
-
-    session.spawn(fetch())
-    await session.until(lambda: start or plan.source not in session.latest.members)
-    if not start:
-        raise TryAgain("the worker from which it was fetching the script's state is gone")
-    replica = ScriptReplica(session, store, plan, start[0])
+    """Wait until the scheduler gives a worker a state or a preview, and fetch that."""
+    joins = JoinProtocol(session, store)
+    replica = ScriptReplica(session, store, joins, await joins.fetch_preview())
     if replica.start is None and session.spec.table is not None:
         await replica.rows.initialize()
     return replica

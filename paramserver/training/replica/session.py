@@ -27,9 +27,11 @@ from paramserver.scheduler.messages import (
     MAX_RECORDS_BYTES,
     Activity,
     AwaitPlan,
+    Cursor,
     Outcome,
     Place,
     PlanState,
+    Readiness,
     Rejection,
     ReplicaPlan,
     ReplicaProgress,
@@ -63,6 +65,8 @@ class Session:
         standing: What this process knows about its admission.
         source: The source on which the workers have agreed; see `is_source`.
         holding: The place at which this worker waits for a new plan, if it does.
+        has_preview: True from this worker's first preview until it has the members' state.
+        wanted_preview: See `ReplicaProgress`, as for ``readiness`` and ``cursor``.
         generation: The generation of the plan that this worker has adopted.
         collective: The number of the last collective that it has begun.
         step: The steps that its script has taken.
@@ -90,6 +94,10 @@ class Session:
         self.standing = standing
         self.source: PeerId | None = None
         self.holding: Place | None = None
+        self.has_preview = False
+        self.wanted_preview = 1
+        self.readiness: Readiness | None = None
+        self.cursor: Cursor | None = None
         self.generation = self.collective = self.step = 0
         self.failing: dict[object, tuple[float, str]] = {}
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
@@ -330,7 +338,9 @@ class Session:
         The result is None if joining cannot have caused the failure. ``differs`` is True if the failure
         is a difference from the older workers.
         """
-        if self.generation and not self.is_oldest:
+        if self.has_preview:
+            self.standing.record_early_failure()
+        elif self.generation and not self.is_oldest:
             self.standing.record_failure(differs=differs)
         return self.standing.rejection
 
@@ -391,6 +401,9 @@ class Session:
             confirmed=self.standing.is_confirmed,
             is_deferred=self.standing.is_deferred,
             holding=self.holding,
+            cursor=self.cursor,
+            wanted_preview=self.wanted_preview,
+            readiness=self.readiness,
             skipped_setup=self.standing.skipped_setup,
             main_gaps=self.main_gaps,
             **news,

@@ -35,6 +35,12 @@ class Standing:
         self.is_confirmed = True
         self.is_deferred = False
 
+    def record_early_failure(self) -> None:
+        """Set ``rejection`` after a failure while getting ready, which is tried once more."""
+        if self.rejection is None:
+            self.rejection = "turned_away" if self.is_deferred else "deferred"
+            self.is_deferred = True
+
     def record_failure(self, *, differs: bool) -> None:
         """Set ``rejection`` if this worker's failure may be caused by having joined late.
 

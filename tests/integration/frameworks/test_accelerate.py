@@ -17,6 +17,7 @@ from torch.optim import SGD
 import paramserver.torch
 from paramserver.accelerate import Accelerator
 from paramserver.errors import UserError
+from tests.harness.previews import long_except, results_of_newcomers
 from tests.harness.scripts import SavingGroup, new_script, script_with, train, train_with_faults
 from tests.integration.frameworks import accelerate_patterns
 from tests.integration.frameworks.accelerate_patterns import (
@@ -344,3 +345,12 @@ def test_a_successor_continues_in_the_first_directory_unless_an_argument_names_a
     fit("first", group)
     with mock.patch("sys.argv", ["train.py", *arguments]):
         assert fit("second", SavingGroup(start=group.saved[2])) == (expected, f"{expected}/logs")
+
+
+@pytest.mark.parametrize("name", long_except("accumulate", PATTERNS))
+def test_a_newcomer_that_gets_ready_from_a_preview_ends_with_the_same_bits(
+    name: str, tmp_path: Path
+) -> None:
+    expected, results = results_of_newcomers(tmp_path, lambda group: alone(name, group))
+    for found in results:
+        torch.testing.assert_close(found, expected, rtol=0, atol=0)

@@ -32,6 +32,7 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 from paramserver.lightning import Strategy
+from tests.harness.previews import long_except, results_of_newcomers
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script, train_with_faults
 from tests.integration.frameworks import lightning_patterns
@@ -346,3 +347,12 @@ def test_a_successor_continues_in_the_first_directory(root: str, tmp_path: Path)
     first = execute(partial(script, "first"), group)
     assert execute(partial(script, root), SavingGroup(start=group.saved[3])) == first
     assert list(tmp_path.glob("*/lightning_logs/*")) == [tmp_path / first]
+
+
+@pytest.mark.parametrize("name", long_except("a_stream", PATTERNS))
+def test_a_newcomer_that_gets_ready_from_a_preview_ends_with_the_same_bits(
+    name: str, tmp_path: Path
+) -> None:
+    expected, results = results_of_newcomers(tmp_path, lambda group: execute(PATTERNS[name], group))
+    for found in results:
+        assert_same(found, expected)

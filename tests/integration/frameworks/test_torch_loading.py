@@ -92,7 +92,7 @@ def test_the_batches_are_those_of_a_plain_loop_also_after_a_restore(name, option
         source.close()
     with GENERATORS.seeded(1):
         source = opened(loader := LOADERS[name](**options))
-        source.restore(decode(state, TORCH))
+        list(source.seek(decode(state, TORCH)))
         GENERATORS.set(shared)
         assert rest(source) == plain[1][2:]
         source.close()
@@ -170,7 +170,7 @@ def test_a_restore_compares_the_collated_content():
     (source := opened(data.DataLoader(ROWS, 4))).next()
     other = data.DataLoader(ROWS, 4, collate_fn=lambda rows: -torch.tensor(rows))
     with pytest.raises(UserError, match="other batches"):
-        opened(other).restore(source.state())
+        list(opened(other).seek(source.state()))
 
 
 def test_an_error_is_raised_for_its_own_microbatch():

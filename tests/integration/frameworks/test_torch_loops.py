@@ -10,6 +10,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paramserver.torch
+from tests.harness.previews import long_except, results_of_newcomers
 from tests.harness.scripts import SavingGroup, new_script
 from tests.integration.frameworks.torch_models import PlainRun
 from tests.integration.frameworks.torch_patterns import PATTERNS, TOLERANCES, execute
@@ -96,3 +97,15 @@ def test_a_finished_run_goes_on_in_training_mode(tmp_path: Path) -> None:
             return modes
 
     assert script(1, None) == script(2, tmp_path / "1") == [True]
+
+
+WITH_LOOPS = [name for name in PATTERNS if name != "validation_in_the_loaders_own_batches"]
+
+
+@pytest.mark.parametrize("name", long_except("gradual_unfreezing", WITH_LOOPS))
+def test_a_newcomer_that_gets_ready_from_a_preview_ends_with_the_same_bits(
+    name: str, tmp_path: Path
+) -> None:
+    expected, results = results_of_newcomers(tmp_path, lambda group: execute_alone(name, group))
+    for found in results:
+        torch.testing.assert_close(found, expected, rtol=0, atol=0)

@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import paramserver.torch
+from tests.harness.previews import results_of_newcomers
 from tests.harness.scripts import SavingGroup, new_script
 
 EPOCHS = 2
@@ -48,3 +49,13 @@ def test_a_stream_continues_where_it_was(shuffle: bool, tmp_path: Path) -> None:
     assert execute(group) == expected
     for state in group.saved[1::2]:
         assert execute(SavingGroup(start=state)) == expected
+
+
+@pytest.mark.parametrize("shuffle", [False, True], ids=["by its state", "with a shuffle buffer"])
+def test_a_newcomer_follows_a_stream_from_a_preview(shuffle: bool, tmp_path: Path) -> None:
+    def execute(group: Any) -> list[Any]:
+        with new_script(group):
+            return script(shuffle)
+
+    expected, results = results_of_newcomers(tmp_path, execute)
+    assert results == [expected, expected]

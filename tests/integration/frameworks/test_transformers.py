@@ -22,6 +22,7 @@ from transformers.integrations import TensorBoardCallback
 import paramserver.transformers
 from paramserver.errors import UserError
 from tests.harness.gate import Gate
+from tests.harness.previews import results_of_newcomers
 from tests.harness.process import Running
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import PATIENCE, THREADS, SavingGroup, new_script, script_with
@@ -388,3 +389,11 @@ def test_a_successor_continues_in_the_first_directory(tmp_path: Path) -> None:
     assert not files(tmp_path / "second")
     (logs,) = tmp_path.glob("first/runs/*")
     assert len(files(logs)) == 2
+
+
+def test_a_newcomer_that_gets_ready_from_a_preview_ends_with_the_same_bits(tmp_path: Path) -> None:
+    expected, results = results_of_newcomers(
+        tmp_path, lambda group: alone(lambda: eventful(tmp_path / "out", 2), group)
+    )
+    for found in results:
+        assert_identical(found, expected)

@@ -16,7 +16,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import paramserver.torch
-from nodes.frameworks.loop.script import END
+from nodes.frameworks.loop.position import END
 from nodes.frameworks.state import Generators
 from nodes.frameworks.torch.state import TORCH
 from tests.harness.gate import gate

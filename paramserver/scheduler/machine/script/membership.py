@@ -15,8 +15,10 @@ from paramserver.errors import SlicesLost, UserError
 from paramserver.scheduler.dispatch.replicas import PATIENCE
 from paramserver.scheduler.machine.script import succession
 from paramserver.scheduler.machine.script.run import ScriptRun
+from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import (
     PlanState,
+    Preview,
     ReplicaPlan,
     ReplicaProgress,
     ScriptRecord,
@@ -26,7 +28,8 @@ from paramserver.scheduler.state.records import MetricSums, Worker
 
 MAX_METRIC = 1e200
 """A metric of a larger magnitude counts as infinite, so that the scheduler's sums stay finite."""
-RESTARTING = "it starts its script again to become the main worker"
+_WITHDRAWALS = ("left", "behind", "deferred", "turned_away")
+"""The outcomes of a worker that has only a preview. None of them ends the attempt."""
 
 
 def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
@@ -38,6 +41,8 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
     group, checkpoints = run.replicas, run.checkpoints
     if not run.finished:
         run.workers.raise_if_evicted(peer)
+    previews = group.previews
+    requested = previews.requested
     return PlanState(
         plan=group.plan,
         start=group.starts.get(peer),
@@ -48,6 +53,11 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
         steps=run.statistics.steps,
         place=group.newcomers.get(peer),
         can_resume=not group.has_rejected,
+        preview=previews.assigned.get(peer),
+        cursor=previews.cursor if peer in previews.assigned else None,
+        fell_behind=peer.name in group.behind,
+        preview_request=requested.number if requested and requested.source == peer else 0,
+        previews_in_use=previews.in_use,
     )
 
 
@@ -57,8 +67,16 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
     group.progress[worker.id] = progress._replace(records=[], published=None)
     worker.speed, worker.step = progress.speed or worker.speed, progress.step
     worker.examples = progress.examples
-    if run.finished or worker.id not in group.starts:
+    if run.finished:
         return
+    if progress.lag is not None:
+        run.journal.record_hint(f"{worker.id.name} {progress.lag}", now)
+        run.revision += 1
+    if worker.id not in group.starts:
+        if worker.id in group.previews.assigned and progress.outcome in _WITHDRAWALS:
+            _record_outcome(run, worker.id, progress, now)
+        return
+    _record_position(run, worker.id, progress)
     if progress.length is not None:
         statistics.planned_steps, statistics.planned_epochs = progress.length
     succession.record_gaps(run, progress.main_gaps)  # before a record can take a snapshot
@@ -77,6 +95,19 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
     _record_outcome(run, worker.id, progress, now)
 
 
+def _record_position(run: ScriptRun, peer: PeerId, progress: ReplicaProgress) -> None:
+    """Keep what a member has reported for the workers that are getting ready."""
+    previews = run.replicas.previews
+    if progress.saved_preview:
+        previews.record_saved(Preview(progress.saved_preview, peer))
+    if progress.cursor is None or peer in run.replicas.newcomers:
+        return
+    if previews.cursor is None or previews.cursor.position < progress.cursor.position:
+        previews.cursor = progress.cursor
+        if previews.assigned:
+            run.revision += 1
+
+
 def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now: float) -> None:
     group = run.replicas
     assert group.plan is not None
@@ -88,6 +119,9 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now
         run.evict(peer, RESTARTING, now, cause="restarting")
         if group.vacancy is not None:
             group.vacancy.since = now
+    elif progress.outcome == "behind":
+        group.behind.append(peer.name)
+        run.evict(peer, "it starts its script again for the next epoch", now, cause="restarting")
     elif progress.outcome in ("deferred", "turned_away"):
         group.has_rejected = True
         run.evict(peer, progress.reason, now, cause="not_admitted")
@@ -153,6 +187,7 @@ def follow_workers(run: ScriptRun, now: float) -> None:
     Call this after every event. If no worker with the script's state is left, the attempt ends.
     """
     group, workers = run.replicas, run.workers
+    is_starting = group.plan is None or not (run.spec.resumed or run.statistics.steps)
     if run.finished or (group.plan is None and not _found(run, now)):
         return
     assert group.plan is not None
@@ -161,11 +196,13 @@ def follow_workers(run: ScriptRun, now: float) -> None:
     for peer in [peer for peer in group.progress if peer not in workers.active]:
         group.forget(peer)
     if group.starts:
-        members = group.choose_members(workers, now)
+        members = group.choose_members(workers, now, is_starting=is_starting)
         main = succession.choose_main(run, members, now)
         if group.revise(members, main, workers, now, waits_for_main=run.spec.waits_for_main):
             run.revision += 1
         if group.admit():
+            run.revision += 1
+        if group.update_previews(resumed=run.spec.resumed):
             run.revision += 1
     elif run.stop_reason is not None:
         run.finish("stopped", now)
@@ -284,7 +321,11 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
             worker.suspected or closed - worker.last_seen <= 2 * spec.heartbeat_interval
         )
         limit = spec.recovery_timeout * (1 if group.joiners or group.newcomers else PATIENCE)
-        is_awaited = peer not in group.starts or _waiting(run, group.confirmed, now)
+        if peer in group.previews.assigned and peer not in group.joiners:  # it delays nobody
+            is_awaited = False
+            limit = spec.recovery_timeout * PATIENCE
+        else:
+            is_awaited = peer not in group.starts or bool(_waiting(run, group.confirmed, now))
         if has_exited or is_awaited or now - worker.last_seen > limit:
             yield peer, reason
 
@@ -307,7 +348,7 @@ def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
             if other.activity == "waiting" and (other.collective > own.collective or not is_waiting)
         ]
         waited = min(max((other.seconds for other in ahead), default=0.0), own.seconds)
-        where = "a microbatch" if own.activity == "computing" else "its script"
+        where = {"computing": "a microbatch", "seeking": "a batch"}.get(own.activity, "its script")
         reason = f"the other workers have waited {waited:.0f} s for {where}"
         worker.straggling = reason if waited > spec.timeout and not own.holding else None
         if waited and not is_needed and waited > _time_limit(run, peer):

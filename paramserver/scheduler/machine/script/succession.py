@@ -17,6 +17,7 @@ from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
 from paramserver.scheduler.gaps import Gap, merge_gaps
 from paramserver.scheduler.machine.script.run import ScriptRun
 
+RESTARTING = "it starts its script again to become the main worker"
 MAX_LOST_SUCCESSORS = 3
 """A run stops waiting for a new main worker once this many candidates in a row were lost before they
 were confirmed.
@@ -95,6 +96,10 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
     if vacancy.survivor is not None:
         if silence > spec.recovery_timeout:
             _record_loss(run, now)
+    elif group.previews.assigned:  # unlike a survivor, such a worker has no state to give up
+        if silence > min(spec.timeout, spec.recovery_timeout):
+            run.evict(list(group.previews.assigned)[-1], RESTARTING, now, cause="restarting")
+            vacancy.since = now
     elif _may_restart_survivor(run, vacancy):
         if silence > min(spec.timeout, spec.recovery_timeout):
             vacancy.survivor = group.confirmed[-1]

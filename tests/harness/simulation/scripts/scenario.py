@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields, replace
 from random import Random
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.messages import CommitState, RegisterState
@@ -29,6 +29,7 @@ FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINA
 CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
 ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
+Route = Literal["step", "epoch_start", "second_preview", "falls_behind"]
 LIMITS = (
     ("nodes.frameworks.state_files.RANGE_BYTES", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
@@ -76,6 +77,8 @@ class ScriptScenario:
         losses: The losses of whole hosts, in the order of their steps.
         interrupts: The step in which a shard dies when only some replicas have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
+        seek: The seconds that a joining or resumed worker needs for each batch that it skips.
+        route: How a newcomer gets from its first preview to the members.
         spoiled: The places at which a joining worker gets wrong weights.
         main_setup: True if the script asks in its set-up whether it is the main worker.
         waits_for_main: The setting ``wait_for_main``.
@@ -116,6 +119,8 @@ class ScriptScenario:
     kills_last_main: bool = False
     limits: tuple[tuple[str, int], ...] = LIMITS
     hosts: tuple[str, ...] = ()
+    seek: float = 0.0
+    route: Route = "step"
     spoiled: tuple[Place, ...] = ()
     main_setup: bool = False
     waits_for_main: bool = True
@@ -231,6 +236,8 @@ class ScriptScenario:
             codec=CODECS[seed // 4 % len(CODECS)] if seed % 4 == 3 else None,
             min_workers=rng.randint(1, len(workers) - len(late)),
             timeout=timeout,
+            seek=work * (0.0, 0.1, 0.5)[seed % 3],
+            route=("step", "step", "step", *get_args(Route))[seed % 7],
             in_place=rng.random() < 0.4,
             speeds=tuple(rng.choice((1, 1, 3)) for _ in members),
             slow=rng.choice((0.0, 0.02, 0.1)),

@@ -30,7 +30,7 @@ from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.config.spec.reduction import children
 from paramserver.config.spec.rows import RowBlock, keys_of
-from paramserver.scheduler.messages import Place
+from paramserver.scheduler.messages import Cursor, Place, Readiness
 from paramserver.training.replica.interface import StepSummary, Total
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
@@ -107,6 +107,7 @@ class Script:
         self._fail = run.loop.violations.append
         self._state = State()
         self._has_setup = True
+        self._drawn = 0
 
     @property
     def _replica(self) -> ScriptReplica:
@@ -147,10 +148,43 @@ class Script:
         group.report_length(scenario.steps, scenario.steps // STEPS_PER_EPOCH)
         if start is None:
             self._pass_boundary("prepare")
-        else:
-            self._load(start)
         if scenario.main_setup and not scenario.claims_main:
             self._set_up()
+        if start is not None:
+            self._load(self._get_ready(start))
+
+    def _get_ready(self, file: Path) -> Path:
+        """If ``file`` is only a preview, follow the members until they admit this worker."""
+        joining = self._group.joining
+        if joining is None:
+            return file
+        self._run.events["previews"] += 1
+        route = self._scenario.route
+        if route == "second_preview":
+            file = joining.fetch_preview()
+        self._seek(json.loads(file.read_text())["step"])
+        readiness: Readiness = "step"
+        if joining.must_wait_for_epoch or route == "epoch_start":
+            readiness = "epoch_start"
+        elif route == "falls_behind":
+            self._run.expelled.add(self._worker.name)
+            self._group.start_again("cannot catch up", waits_for_epoch=True)
+        while True:
+            cursor = joining.cursor
+            if cursor is not None and cursor.batches > self._drawn:
+                self._seek(cursor.batches)
+            elif (state := joining.await_state(readiness, cursor)) is not None:
+                return state
+
+    def _seek(self, step: int) -> None:
+        """Draw from the data, which has one batch for each step."""
+        if step < self._drawn:
+            self._fail(f"{self._worker.name} has drawn {self._drawn} batches before step {step}")
+        while self._drawn < step:
+            sleep(self._scenario.seek)
+            self._drawn += 1
+            self._group.report_seeking(True)
+        self._group.report_seeking(False)
 
     def _set_up(self) -> None:
         self._group.require_main_setup()
@@ -168,9 +202,13 @@ class Script:
             self._state.weights ^= 1
             self._run.spoiled.append(self._worker)
             self._run.triggers.on_spoiled(self._worker)
+        if len(self._group.members) == 1 and self._state.step % STEPS_PER_EPOCH:
+            self._pass_boundary("step")
+        self._seek(self._state.step)
 
-    def _save(self, file: Path) -> None:
-        file.write_text(json.dumps(asdict(self._state)))
+    def _save(self, file: Path, *, preview: bool = False) -> None:
+        state = State(step=self._state.step) if preview else self._state
+        file.write_text(json.dumps(asdict(state)))
 
     def _is_main(self) -> bool:
         if self._scenario.uses_main:
@@ -227,6 +265,7 @@ class Script:
             self._write_latest(step)
         group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
         self._state.step += 1
+        group.report_cursor(Cursor([step + 1], step + 1))
         if group.meets:
             meeting = group.begin("the end of a step", 1, ())
             while not isinstance(meeting.next(), Total):

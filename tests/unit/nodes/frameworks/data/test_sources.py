@@ -38,7 +38,7 @@ def assert_resumes(source, fresh, after):
     expected = take(source, 20)
     GENERATORS.seed(99)
     before, restored = GENERATORS.new_seeds(), opened(fresh)
-    restored.restore(decode(state, NUMPY))
+    list(restored.seek(decode(state, NUMPY)))
     assert GENERATORS.new_seeds() == before
     GENERATORS.set(shared)
     assert take(restored, 20) == expected != []
@@ -117,4 +117,4 @@ def test_an_iterator_continues_over_several_passes():
 def test_other_data_is_refused(other):
     take(source := opened([[0.5], [1.0], [3.0]]), 2)
     with pytest.raises(UserError, match="after batch 2 of the list"):
-        opened(other).restore(source.state())
+        list(opened(other).seek(source.state()))
