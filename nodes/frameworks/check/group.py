@@ -194,14 +194,14 @@ class RehearsalGroup(ClusterGroup):
                 pass_boundary()
         else:
             self._awaits_newcomer = True
-            self._await_admission(pass_boundary)
+            self._await_admission(pass_boundary, "deferred")  # it may fail while it gets ready
 
-    def _await_admission(self, pass_boundary: Callable[[], None]) -> None:
+    def _await_admission(self, pass_boundary: Callable[[], None], *failures: Kind) -> None:
         """Stay at a boundary until it has admitted a worker, or that worker has failed."""
         known = set(self.members)
         for _ in self._polls("a new worker"):
             pass_boundary()
-            if set(self.members) - known or self._journal.read("failed", "turned_away"):
+            if set(self.members) - known or self._journal.read("failed", "turned_away", *failures):
                 return
 
     def _await_second_try(self, pass_boundary: Callable[[], None]) -> None:

@@ -120,17 +120,17 @@ class Newcomer:
         self._spans_epochs = True
         source = open_source(stream, script.framework, script.generators, lambda *_: ())
         try:
-            self._catch_up(source)
+            self._catch_up(source, Pace(None))
         except UserError:  # each epoch may assign another iterator to the variable
             return None
         return source
 
     # A loop over steps
 
-    def follow(self, source: BatchSource | None) -> None:
+    def follow(self, source: BatchSource | None, accumulate: int = 1) -> None:
         """Seek in ``source`` until the members admit this worker, or leave the loop.
 
-        A loop over numbers has no source.
+        A step has ``accumulate`` batches. A loop over numbers has no source.
         """
         script = self._script
         if self._joining.must_wait_for_epoch:
@@ -142,15 +142,19 @@ class Newcomer:
             known = source if script.saved["source"] is not None else None
             if known is not None:
                 script.preload_for_data()
-                self._catch_up(known)
+                steps = script.saved["length"]
+                # An iterator may have counted the batches of earlier loops too.
+                if steps is None or isinstance(known.data, Iterator):
+                    self._catch_up(known, Pace(None))
+                else:
+                    self._catch_up(known, Pace(steps * accumulate))
             if not self._is_outdated:
                 self._await_state("step", known)
                 return
             self._refresh()
 
-    def _catch_up(self, source: BatchSource) -> None:
+    def _catch_up(self, source: BatchSource, pace: Pace) -> None:
         """Draw batches until this worker is level with the members, or its preview is outdated."""
-        pace = Pace(source.length)
 
         def record() -> None:
             pace.record(time.monotonic(), source.drawn, self._drawn(self._joining.cursor))

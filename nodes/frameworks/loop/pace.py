@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 MAX_LAG = 0.1
 """A newcomer has caught up once it can draw the batches that it lacks within this many seconds."""
+MIN_GAIN = 0.1
+"""In a loop of unknown length, a newcomer must be faster than the members by this fraction."""
 MIN_SECONDS = 5.0
 MIN_BATCHES = 4
 MIN_FRACTION = 0.1
@@ -58,7 +60,7 @@ class Pace:
             return False
         gain = own - members
         if self._length is None:
-            return gain <= 0
+            return gain < MIN_GAIN * members
         remaining = self._length - self._last.members
         return members >= MIN_FRACTION * remaining and gain * remaining < self.lag * members
 

@@ -35,7 +35,7 @@ class DataReader:
             return None
         script.seed(loop.position)
         source = self._new_source(loop, data)
-        newcomer.follow(source)
+        newcomer.follow(source, self._context.splitter.accumulate)
         if loop.index == END:
             source.close()
         elif loop.index:

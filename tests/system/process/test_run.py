@@ -54,7 +54,8 @@ def advance(running: Running, home: Path, workers: int) -> None:
     """Wait until the run has had ``workers`` joins in all, and has then trained another epoch."""
     running.wait_until(lambda: len(events(home, "joined") + events(home, "recovered")) >= workers)
     epochs = len(events(home, "epoch"))
-    running.wait_until(lambda: len(events(home, "epoch")) > epochs + 1)
+    # A newcomer enters at the start of a short epoch, and may just miss the next one.
+    running.wait_until(lambda: len(events(home, "epoch")) > epochs + 2)
 
 
 def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> None:

@@ -224,8 +224,8 @@ def test_a_resumed_worker_offers_its_state_before_it_seeks(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("length", "own", "is_too_slow"),
     [
-        (None, 100, True),
-        (None, 101, False),
+        (None, 105, True),
+        (None, 120, False),
         (1500, 200, True),
         (1500, 300, False),
         (9000, 9, False),
