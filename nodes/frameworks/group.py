@@ -202,6 +202,12 @@ class Group(Protocol):
     def note_variables_shared(self) -> None:
         """Report that this worker has the main worker's variables, without blocking."""
 
+    def require_main_at_end(self) -> None:
+        """Record that the script or its adapter has read `is_main`. This may precede `join`.
+
+        The run is then complete only once a main worker has executed the script's end.
+        """
+
     def request_meetings(self) -> None:
         """Make `meets` true from the next collective on, unless the run prefers speed."""
 
@@ -305,6 +311,7 @@ class LocalGroup:
 
     join = arrive = confirm = require_main_setup = boundary = at_exit = _ignore
     note_main_code = note_variables_shared = request_meetings = return_files = _ignore
+    require_main_at_end = _ignore
     report_step = report_epoch = report_metrics = report_length = _ignore
     report_cursor = report_seeking = _ignore
 

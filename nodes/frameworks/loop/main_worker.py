@@ -58,6 +58,7 @@ class MainWorker:
         A worker that gets False is assumed to skip code, so it cannot stand in for the main worker in
         `decide`.
         """
+        self._group.require_main_at_end()
         self._has_skipped |= not self._group.is_main
         if self.in_setup and not self.is_repeating:
             self._has_skipped_setup |= not self._group.is_main

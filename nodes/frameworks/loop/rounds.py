@@ -245,7 +245,7 @@ class LocalRounds:
         self._apply(tensors, start, names, dict(zip(summed, arrays, strict=True)), parts)
         for place in self._sums:
             context.phase.loops[place].metrics = _means([n.sums[place] for n in notes.values()])
-        if counted < self._due and script.is_main:
+        if counted < self._due and script.main.is_main:
             log.warning(
                 f"{self._due - counted:,} of the {self._due:,} examples of steps {self._first} to "
                 f"{context.step - 1} were lost with a worker, and are not trained again"

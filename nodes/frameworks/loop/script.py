@@ -389,6 +389,7 @@ class Script:
     @property
     def is_main(self) -> bool:
         """True in the main worker. This is for an adapter's own use; see `read_is_main`."""
+        self._group.require_main_at_end()
         return self.main.is_main
 
     def read_is_main(self) -> bool:

@@ -67,6 +67,7 @@ class ClusterGroup:
         self._start: Path | None = None
         self.joining: Joining | None = None
         self._is_confirmed = False
+        self._needs_main = False
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.code: UserCode
         self._replica: ScriptReplica
@@ -174,6 +175,10 @@ class ClusterGroup:
         """See `Group.note_variables_shared`."""
         self._post(self._replica.main_role.note_variables_shared, wake=False)
 
+    def require_main_at_end(self) -> None:
+        """See `Group.require_main_at_end`."""
+        self._needs_main = True
+
     def request_meetings(self) -> None:
         """See `Group.request_meetings`."""
         self._post(self._replica.main_role.request_meetings, wake=False)
@@ -222,7 +227,9 @@ class ClusterGroup:
         # Once the others know that the main worker has got here, they finish the run without it.
         self._worker.project.capture()
         self._call(partial(self._worker.project.upload, "ended"))
-        self._call(self._replica.end)
+        # Only the main worker returns files, also those that every worker writes.
+        needs_main = self._needs_main or self._worker.project.has_changed_files()
+        self._call(partial(self._replica.end, needs_main=needs_main))
         self._publish(self._save)
 
     def _write(self, save: SaveState, *, preview: bool) -> Path:

@@ -161,6 +161,13 @@ class WorkerProject:
                 )
                 self._sweeping = [asyncio.create_task(sweep)]
 
+    def has_changed_files(self) -> bool:
+        """Return True if the worker has a working copy that differs from the snapshot. This blocks."""
+        if self.copy is None:
+            return False
+        original = {path: version.stamp for path, version in self._manifest.files.items()}
+        return self.copy.scan() != original
+
     def capture(self) -> None:
         """Copy the files that the script has changed, so that `upload` sends them as they are now.
 

@@ -405,15 +405,21 @@ class ScriptReplica:
         self._is_stopping = True
         await self._say_goodbye("stopped")
 
-    async def end(self) -> None:
+    async def end(self, *, needs_main: bool) -> None:
         """Wait until all workers have reached the end of the script.
 
         The method returns only in the worker that must save the final state, which then calls `saved`.
         That call, and this one in all other workers, raises the reason why the replica has ended.
+
+        Args:
+            needs_main: False if this worker has done all that it would have done as the main worker.
+                If all survivors say so, the loss of the main worker needs no further attempt.
         """
         session = self._session
         await self._flush_as_source()
-        result = await self._meet(END_LABEL, b"main" if self._was_main else b"")
+        note = b"needs main" if needs_main else b""
+        result = await self._meet(END_LABEL, b"main" if self._was_main else note)
+        notes = result.workers.values()
         # A worker that has joined after the last step has computed nothing that could differ. If it is
         # the main worker, only its state has the effects of the script's end.
         self.confirm()
@@ -423,7 +429,7 @@ class ScriptReplica:
         if not session.is_source:
             await self._say_goodbye("left")
         # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
-        is_complete = any(result.workers.values())
+        is_complete = b"main" in notes or not any(notes)
         # Only from a checkpoint does that attempt run the last epoch's closing code too, and apply the
         # code after the loop just once.
         if not is_complete and session.state.can_resume:

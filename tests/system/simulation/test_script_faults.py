@@ -13,8 +13,11 @@ import pytest
 
 from nodes.frameworks.messages import RegisterState
 from nodes.frameworks.project.messages import ReturnFiles
+from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate_scenario
+from tests.harness.simulation.scripts.run import ScriptRun
 from tests.harness.simulation.scripts.scenario import SHARD, WORKER, HostLoss, ScriptScenario
+from tests.harness.simulation.scripts.worker import current_worker
 
 
 def events_of(hosts: str, **changes: Any) -> dict[str, int]:
@@ -38,6 +41,25 @@ def events_of(hosts: str, **changes: Any) -> dict[str, int]:
 def test_any_one_host_carries_the_run_on(lost: tuple[str, ...], is_silent: bool) -> None:
     events = events_of("abc", uses_main=False, losses=(HostLoss(5, 0.02, lost, is_silent),))
     assert events["harmless losses"] == 1
+
+
+@pytest.mark.parametrize("writes_file", [False, True])
+def test_end_of_a_script_without_is_main_is_repeated_only_to_return_its_files(
+    writes_file: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = set()
+
+    async def close(run: ScriptRun, replica: ScriptReplica) -> None:
+        attempts.add(replica.spec.attempt)
+        if writes_file:
+            current_worker.get().locate("model.pt").touch()
+        if replica.is_main and not run.faults:
+            run.crash(replica.me.name, at=0.1)
+            await replica.ended()
+
+    monkeypatch.setattr(ScriptRun, "before_closing", close)
+    events_of("ab", steps=4, uses_main=False)
+    assert attempts == ({1, 2} if writes_file else {1})
 
 
 def test_run_that_has_lost_a_slice_resumes_with_the_remaining_host() -> None:

@@ -13,7 +13,7 @@ from nodes.frameworks.messages import CommitState, ReadState, StateLocation
 from nodes.frameworks.project.messages import PutBatch, ReturnFiles
 from paramserver.checkpoint.runs.saved import MODEL_FILE, STATE_FILE, has_checkpoints, load_latest
 from paramserver.checkpoint.tensor_files import TensorFile
-from paramserver.errors import Fenced, ParamserverError, UserError
+from paramserver.errors import Fenced, NoWorkers, ParamserverError, SlicesLost, UserError
 from paramserver.rpc.wire.messages import Failure
 from paramserver.scheduler.messages import Place
 from tests.harness.simulation.loop import InvariantViolation, Process
@@ -110,12 +110,25 @@ class ScriptInvariants:
         run = self._run
         if isinstance(error, UserError) and run.errors:
             return
+        if isinstance(error, SlicesLost) and run.stopped_session == run.sessions:
+            return  # a run that is stopping starts no further attempt
+        if isinstance(error, NoWorkers) and self._has_lost_all_workers():
+            return
         # Until a run has started, it takes a worker's error for a mistake in the cluster's set-up.
         is_disturbed = self._scenario.faults or self._scenario.lossy
         has_failed_start = any(peer.failed_starts for peer in run.peers)
         if is_disturbed and has_failed_start and not run.results[-1].steps:
             return
         raise InvariantViolation(f"the run has failed: {error!r}") from error
+
+    def _has_lost_all_workers(self) -> bool:
+        """Return True if all workers were turned away, except one whose host was down for too long."""
+        scenario = self._scenario
+        rejected = {
+            one.name for one in self._run.spoiled if one.peer.standing.rejection == "turned_away"
+        }
+        others = [one for one in self._run.peers if one.worker and one.name not in rejected]
+        return len(others) <= 1 and scenario.replaced_after > scenario.recovery_timeout
 
     def check_result(self) -> None:
         """Check the model, the files and the statistics of the completed run."""

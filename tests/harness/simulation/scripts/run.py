@@ -43,6 +43,7 @@ class ScriptRun:
         peers: The shards and the workers.
         faults: The faults that have been injected, or are waiting for their time.
         results: The result of each session, which is one execution of ``paramserver run``.
+        stopped_session: The number of the session that the user has stopped, if any.
         state: The run's latest document.
         ends: How often the code has run that only the main worker runs at the script's end.
         closed: The steps after which a main worker has run an epoch's closing code.
@@ -69,7 +70,7 @@ class ScriptRun:
         self.expelled: set[str] = set()
         self.errors: dict[str, str] = {}
         self._directory = directory
-        self._stops_after = scenario.stops_after
+        self.stopped_session: int | None = None
         self.cluster = Cluster(
             fabric,
             scenario.members,
@@ -141,8 +142,9 @@ class ScriptRun:
             if event["kind"] != "progress":
                 return
             self.state = event["run"]
-            if self._stops_after is not None and self.state["steps"] >= self._stops_after:
-                self._stops_after = None
+            limit = self.scenario.stops_after
+            if limit is not None and self.state["steps"] >= limit and self.stopped_session is None:
+                self.stopped_session = self.sessions
                 session.stop("simulation")
 
         with private_cache(self._directory / "cache"), session:

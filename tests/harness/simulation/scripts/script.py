@@ -212,6 +212,7 @@ class Script:
 
     def _is_main(self) -> bool:
         if self._scenario.uses_main:
+            self._group.require_main_at_end()
             self._group.note_main_code()
         if not (self._scenario.uses_main and self._group.is_main):
             return False
@@ -220,8 +221,12 @@ class Script:
         return True
 
     def _write_latest(self, step: int) -> None:
-        file = self._worker.locate(LATEST_FILE)
-        file.write_text(json.dumps([*self._run.invariants.term_of(self._worker), step]))
+        self._write(LATEST_FILE, json.dumps([*self._run.invariants.term_of(self._worker), step]))
+
+    def _write(self, name: str, text: str) -> None:
+        """Write a file, whose modification time comes from the simulated clock."""
+        file = self._worker.locate(name)
+        file.write_text(text)
         now = time.time_ns()
         os.utime(file, ns=(now, now))
 
@@ -261,7 +266,7 @@ class Script:
         if scenario.has_rows:
             group.push_rows(step, (RowBlock(KEYS, np.full((len(KEYS), 1), -1, np.float32)),))
         if self._is_main():
-            self._worker.locate(STEP_FILE.format(step)).touch()
+            self._write(STEP_FILE.format(step), "")
             self._write_latest(step)
         group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
         self._state.step += 1
