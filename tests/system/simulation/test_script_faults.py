@@ -62,6 +62,14 @@ def test_end_of_a_script_without_is_main_is_repeated_only_to_return_its_files(
     assert attempts == ({1, 2} if writes_file else {1})
 
 
+def test_late_host_does_not_wait_long_for_the_preview_of_a_silent_worker() -> None:
+    # The patience with a sole worker would outlast the simulation.
+    loss = HostLoss(2, 0.0, ("a",), is_silent=True)
+    joins = ((3.0, "peer-2"), (3.0, "peer-3"))
+    events = events_of("ab", min_workers=1, joins=joins, losses=(loss,))
+    assert events["losses of all confirmed workers"] == 1
+
+
 def test_run_that_has_lost_a_slice_resumes_with_the_remaining_host() -> None:
     loss = HostLoss(7, 0.02, ("a",), is_silent=True)
     events = events_of("ab", has_rows=True, replicas=1, recovery_timeout=5.0, losses=(loss,))

@@ -320,7 +320,8 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
         has_exited = closed is not None and (
             worker.suspected or closed - worker.last_seen <= 2 * spec.heartbeat_interval
         )
-        limit = spec.recovery_timeout * (1 if group.joiners or group.newcomers else PATIENCE)
+        has_replacement = group.outside or group.joiners or group.newcomers
+        limit = spec.recovery_timeout * (1 if has_replacement else PATIENCE)
         if peer in group.previews.assigned and peer not in group.joiners:  # it delays nobody
             is_awaited = False
             limit = spec.recovery_timeout * PATIENCE

@@ -95,7 +95,9 @@ class HostLosses:
         running = [one for one in run.peers if one.is_running and one.name not in names]
         alive = {one.peer.me for one in running if one.peer is not None}
         chains = driver.view.map.chains_of_run(RUN)
-        return any(alive.isdisjoint(member.id for member in chain.members) for chain in chains)
+        # The leader may complete a move before it learns that the move's target is lost.
+        holders = [one for chain in chains for one in (chain.members, chain.target) if one]
+        return any(alive.isdisjoint(member.id for member in one) for one in holders)
 
     def check_result(self) -> None:
         """Check that the confirmed survivors have finished the run's first attempt."""
