@@ -5,6 +5,7 @@ the map, and all other peers follow it. This package stores no weights (see `par
 assigns no examples (see `paramserver.scheduler`).
 
     map                 the cluster map; start reading here
+    map_entries         its members, chains, tables and runs
     map_view            a process's cached map, and how a client refreshes it
     client_map          how a client reads the map of a newer release
     history             the cluster's ID, which maps descend from which, and how diverged maps merge
@@ -68,18 +69,20 @@ if TYPE_CHECKING:
     from paramserver.cluster.leader.service import Leader
     from paramserver.cluster.leader.view import LeaderView, is_registered
     from paramserver.cluster.map import (
-        STARVED,
-        Chain,
         ClusterMap,
-        Member,
-        RunEntry,
-        TableEntry,
-        TableStorage,
         parse_map,
         position_in,
         positions_of,
         read_map,
         removed_members,
+    )
+    from paramserver.cluster.map_entries import (
+        STARVED,
+        Chain,
+        Member,
+        RunEntry,
+        TableEntry,
+        TableStorage,
     )
     from paramserver.cluster.map_view import (
         CLIENT_CLOSED_MESSAGE,

@@ -14,15 +14,14 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from paramserver.cluster.map import (
-    ClusterMap,
+from paramserver.cluster.map import ClusterMap, parse_map
+from paramserver.cluster.map_entries import (
     Member,
     QueuedRun,
     RunEntry,
     ScriptPlacement,
     TableEntry,
     TableStorage,
-    parse_map,
 )
 from paramserver.config import parse_strict
 from paramserver.errors import InvalidDocument, VersionMismatch

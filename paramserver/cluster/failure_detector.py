@@ -34,7 +34,7 @@ from paramserver.base import (
     PeerId,
 )
 from paramserver.cluster.coordination.coordinator import Coordinator
-from paramserver.cluster.map import Member
+from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import Probe, ProbeReply
 from paramserver.errors import Fenced, NotReady, ParamserverError, RequestFailed, StoreError

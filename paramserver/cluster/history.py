@@ -24,7 +24,8 @@ from __future__ import annotations
 import secrets
 
 from paramserver.base import PeerId, join_first
-from paramserver.cluster.map import MAX_ENDED_RUNS, Block, ClusterMap, RunEntry, TableEntry
+from paramserver.cluster.map import MAX_ENDED_RUNS, ClusterMap
+from paramserver.cluster.map_entries import Block, RunEntry, TableEntry
 from paramserver.cluster.messages import MapVersion
 
 MAX_TIMELINES = 64

@@ -22,7 +22,8 @@ from paramserver.base import (
 )
 from paramserver.cluster.client_map import parse_client_map
 from paramserver.cluster.history import is_foreign
-from paramserver.cluster.map import ClusterMap, Member, removed_members
+from paramserver.cluster.map import ClusterMap, removed_members
+from paramserver.cluster.map_entries import Member
 from paramserver.cluster.messages import GetMap
 from paramserver.errors import ClientClosed, NotReady, ParamserverError, RequestFailed, WrongCluster
 from paramserver.rpc import ConnectionPool, RequestMessage

@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.cluster.messages import GetMap, GetMapReply
 from paramserver.rpc.pool import ConnectionPool

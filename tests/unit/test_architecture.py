@@ -31,6 +31,7 @@ SANS_IO = (
     "paramserver.base.wording",
     "paramserver.cluster.chain",
     "paramserver.cluster.map",
+    "paramserver.cluster.map_entries",
     "paramserver.cluster.leader.admission",
     "paramserver.cluster.leader.allocation",
     "paramserver.cluster.leader.decisions",

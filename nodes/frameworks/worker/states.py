@@ -305,7 +305,7 @@ class WorkerStore:
 
     async def _renew_lease(self, name: str, file: StateFile) -> None:
         """Make the driver keep its copy of a state, until cancelled."""
-        with contextlib.suppress(ParamserverError):  # whoever needs that copy gets an error too
+        with contextlib.suppress(ParamserverError):  # a reader of that copy gets an error too
             while True:
                 await self._driver.request(RenewState(name, is_wanted=True, progress=file.progress))
 

@@ -15,7 +15,8 @@ from functools import partial
 from paramserver.base import describe_shortfall
 from paramserver.cluster.leader.allocation import Demand, allocate
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered, workers_for
-from paramserver.cluster.map import ClusterMap, Member, QueuedRun, RunEntry
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member, QueuedRun, RunEntry
 from paramserver.config import ITEMSIZE, RunSpec, TableRunSpec, TableSpec, shadow_bytes
 from paramserver_kernels.optimizer import state_count
 

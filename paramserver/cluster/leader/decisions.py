@@ -12,7 +12,8 @@ from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
 from paramserver.cluster.leader.reducers import place_reducers
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
-from paramserver.cluster.map import ClusterMap, RunEntry
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import RunEntry
 from paramserver.config import TableSpec
 from paramserver.errors import NotReady, Rejected, SlicesLost, TableExists, UserError
 

@@ -9,7 +9,8 @@ from functools import partial
 from paramserver.base import PeerId
 from paramserver.cluster.leader.admission import place_table
 from paramserver.cluster.leader.view import LeaderView, available_shards
-from paramserver.cluster.map import ClusterMap, Member, TableStorage
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member, TableStorage
 from paramserver.cluster.messages import StoredTable
 from paramserver.config import parse_table_spec
 from paramserver.errors import NotReady, WrongCluster

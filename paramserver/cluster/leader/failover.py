@@ -18,7 +18,8 @@ from paramserver.cluster.leader.view import (
     is_registered,
     is_unavailable,
 )
-from paramserver.cluster.map import Chain, ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Chain, Member
 
 
 def repair_chains(view: LeaderView) -> ClusterMap:

@@ -15,7 +15,8 @@ from paramserver.base import PeerId
 from paramserver.cluster.leader.admission import BSP_VERSIONS, avoided_shards
 from paramserver.cluster.leader.balance import merge, next_move
 from paramserver.cluster.leader.view import LeaderView, available_shards
-from paramserver.cluster.map import Chain, ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Chain, Member
 from paramserver.config import ITEMSIZE, TableSpec
 from paramserver_kernels.optimizer import state_count
 

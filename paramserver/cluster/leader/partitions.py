@@ -21,7 +21,7 @@ from dataclasses import replace
 
 from paramserver.base import PeerId
 from paramserver.cluster.leader.view import LeaderView, Registration
-from paramserver.cluster.map import Member
+from paramserver.cluster.map_entries import Member
 
 
 def with_cut_off_shards(view: LeaderView, leader_host: str) -> LeaderView:

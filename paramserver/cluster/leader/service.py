@@ -55,7 +55,8 @@ from paramserver.cluster.leader.partitions import hidden_from, with_cut_off_shar
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.roll_call import RollCall
 from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
-from paramserver.cluster.map import ClusterMap, Member, RunEntry, parse_map, read_map
+from paramserver.cluster.map import ClusterMap, parse_map, read_map
+from paramserver.cluster.map_entries import Member, RunEntry
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.messages import GetMap, MapVersion, ProbeReply
 from paramserver.cluster.run_specs import RunSpecs

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from paramserver.base import PeerId
-from paramserver.cluster.map import ClusterMap, Member, RunEntry
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member, RunEntry
 from paramserver.config import RunSpec, WorkerScope
 
 

@@ -458,7 +458,7 @@ class ScriptReplica:
         purpose = self._purpose
         state = SavedState(file, session.step, purpose.checkpoint, purpose.outcome)
         self._report_logged()
-        # Whoever starts from this state does not know what was skipped before. A worker has skipped
+        # A worker that gets this state does not know what was skipped before. A worker has skipped
         # nothing while it was the main one, so this matters only shortly after that role has changed.
         if purpose.outcome != "done":
             self.main_role.give_up()

@@ -14,7 +14,7 @@ from paramserver.client.operator import Operator
 from paramserver.client.routing import Router
 from paramserver.client.sparse import SparseTableClient
 from paramserver.client.table import TableClient
-from paramserver.cluster.map import Chain
+from paramserver.cluster.map_entries import Chain
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.spec.rows import SparseOptimizer
 from paramserver.config.spec.slicing import ITEMSIZE, MIN_SLICE_BYTES

@@ -24,7 +24,7 @@ from paramserver.base.wording import redirect_echo
 from paramserver.client.connect import open_client
 from paramserver.client.operator import Operator
 from paramserver.cluster.leader.admission import checkpoint_bytes, table_bytes
-from paramserver.cluster.map import STARVED
+from paramserver.cluster.map_entries import STARVED
 from paramserver.errors import NotReady, UserError
 from paramserver.peer.peer import Peer
 from paramserver.training.result import Result

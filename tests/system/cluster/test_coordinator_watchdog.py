@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from paramserver.base.identity import new_identity
-from paramserver.cluster.map import RunEntry
+from paramserver.cluster.map_entries import RunEntry
 from paramserver.config.sections import ClusterConfig, PeerConfig
 from paramserver.errors import TryAgain
 from paramserver.peer.peer import Peer

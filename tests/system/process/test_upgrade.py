@@ -79,7 +79,7 @@ LATER_CHANGES = [
         "        cls.added, cls.__annotations__['added'] = 7, int\n",
     ),
     ("paramserver/cluster/map.py", "    founded: bool = False\n", "    added: int = 7\n"),
-    ("paramserver/cluster/map.py", "    spec: TableSpec\n", "    added: int = 7\n"),
+    ("paramserver/cluster/map_entries.py", "    spec: TableSpec\n", "    added: int = 7\n"),
     ("paramserver/config/spec/table.py", "    shapes: Any = None\n", "    added: int = 7\n"),
     ("paramserver/checkpoint/manifest.py", '"paramserver-checkpoint", version=', "1 + "),
 ]

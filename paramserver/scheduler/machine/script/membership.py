@@ -287,9 +287,8 @@ def tick(run: ScriptRun, now: float, *, shards_in_doubt: bool) -> None:
     evictions = dict(_dead(run, now))
     if not evictions:
         hung = dict(_hung(run, now))
-        if (
-            shards_in_doubt
-        ):  # they may be waiting for a dead reducer, or for the rows of a dead shard
+        # A worker that seems hung may be waiting for a dead reducer, or for the rows of a dead shard.
+        if shards_in_doubt:
             run.has_stalled_worker = bool(hung)
         else:
             evictions = hung

@@ -132,7 +132,7 @@ class Script:
             self._compute()
             self._write_latest(state.step + 1)
             self._run.ends += 1
-        state.place = "step"  # whoever starts from this state skips the closing code
+        state.place = "step"  # a worker with this state skips the closing code
 
     def _prepare(self) -> None:
         """Join the run, and run the main worker's set-up before or after that."""

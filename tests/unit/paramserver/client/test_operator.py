@@ -10,7 +10,8 @@ import pytest
 
 from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
-from paramserver.cluster.map import Block, ClusterMap, Member, RunEntry, TableEntry
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Block, Member, RunEntry, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import NotReady

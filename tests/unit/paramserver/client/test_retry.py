@@ -11,7 +11,8 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
-from paramserver.cluster.map import Block, ClusterMap, TableEntry
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Block, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec

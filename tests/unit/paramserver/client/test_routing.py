@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from paramserver.client.routing import MAX_BODY_BYTES, group_slices
-from paramserver.cluster.map import Block, Member, TableEntry
+from paramserver.cluster.map_entries import Block, Member, TableEntry
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
 

@@ -6,7 +6,8 @@ import pytest
 
 from paramserver.client.routing import find_table
 from paramserver.cluster.client_map import parse_client_map
-from paramserver.cluster.map import ClusterMap, Member, parse_map
+from paramserver.cluster.map import ClusterMap, parse_map
+from paramserver.cluster.map_entries import Member
 from paramserver.config import TableRunSpec, TableSpec
 from paramserver.errors import VersionMismatch
 

@@ -16,7 +16,8 @@ from paramserver.cluster.history import (
     refusal,
     stamped,
 )
-from paramserver.cluster.map import ClusterMap, Member, read_map
+from paramserver.cluster.map import ClusterMap, read_map
+from paramserver.cluster.map_entries import Member
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 

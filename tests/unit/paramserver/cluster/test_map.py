@@ -11,7 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paramserver.cluster.leader.service import MAX_TABLES_BYTES
-from paramserver.cluster.map import Chain, ClusterMap, Member, parse_map, read_map, removed_members
+from paramserver.cluster.map import ClusterMap, parse_map, read_map, removed_members
+from paramserver.cluster.map_entries import Chain, Member
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES, slice_bounds
 from paramserver.config.spec.table import Optimizer, TableSpec

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config.spec.run import TableRunSpec

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from paramserver.cluster.coordination.coordinator import MemberInfo
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.config.spec.table import TableSpec
 from paramserver.peer.drain import Drain

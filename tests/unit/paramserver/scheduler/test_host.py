@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member
 from paramserver.cluster.map_view import MapView
 from paramserver.cluster.sender import LinkMonitor
 from paramserver.config.spec.run import TableRunSpec

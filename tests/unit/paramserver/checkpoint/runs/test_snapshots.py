@@ -11,7 +11,8 @@ import pytest
 from paramserver.checkpoint.messages import EndCheckpoint, PinSlices, PinSlicesReply
 from paramserver.checkpoint.runs.snapshots import RunSnapshots
 from paramserver.client.routing import Router
-from paramserver.cluster.map import Block, ClusterMap, Member, TableEntry
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Block, Member, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import NotReady

@@ -11,7 +11,8 @@ from paramserver.cluster.leader.admission import MAX_ACTIVE_RUNS, MAX_QUEUED_RUN
 from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.view import LeaderView, Registration
-from paramserver.cluster.map import PAUSED, ClusterMap, Member, TableStorage, read_map
+from paramserver.cluster.map import ClusterMap, read_map
+from paramserver.cluster.map_entries import PAUSED, Member, TableStorage
 from paramserver.config.spec.run import DilocoSpec, TableRunSpec, WorkerScope
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 

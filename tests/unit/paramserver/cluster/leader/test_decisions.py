@@ -9,7 +9,8 @@ import pytest
 
 from paramserver.cluster.leader.decisions import add_table, decide, drop_table
 from paramserver.cluster.leader.view import LeaderView, Registration
-from paramserver.cluster.map import ClusterMap, Member, QueuedRun
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member, QueuedRun
 from paramserver.config.spec.rows import RowsSpec, SparseOptimizer
 from paramserver.config.spec.run import TableRunSpec, WorkerScope
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES

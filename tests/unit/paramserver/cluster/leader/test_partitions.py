@@ -9,7 +9,8 @@ import pytest
 from paramserver.cluster.leader.failover import repair_chains
 from paramserver.cluster.leader.partitions import with_cut_off_shards
 from paramserver.cluster.leader.view import LeaderView, Registration
-from paramserver.cluster.map import ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Member
 from tests.unit.paramserver.cluster.leader.test_decisions import RUN
 
 ROLES = {"s": ("shard",), "w": ("worker",), "d": ()}

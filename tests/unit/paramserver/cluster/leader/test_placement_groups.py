@@ -12,7 +12,8 @@ from paramserver.cluster.leader.admission import checkpoint_bytes, table_bytes
 from paramserver.cluster.leader.decisions import add_table, decide
 from paramserver.cluster.leader.failover import finish_catch_up, remove_unreachable
 from paramserver.cluster.leader.view import LeaderView
-from paramserver.cluster.map import Chain, ClusterMap
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Chain
 from paramserver.config.spec.rows import RowsSpec
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES

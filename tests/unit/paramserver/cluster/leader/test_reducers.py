@@ -10,7 +10,8 @@ import pytest
 from paramserver.cluster.history import initial_map, merged, needs_merge, stamped
 from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.view import LeaderView, Registration
-from paramserver.cluster.map import ClusterMap, Member, read_map, removed_members
+from paramserver.cluster.map import ClusterMap, read_map, removed_members
+from paramserver.cluster.map_entries import Member
 from paramserver.config import ScriptRunSpec, WorkerScope
 
 SPEC = ScriptRunSpec(name="r", driver=("driver", 1))

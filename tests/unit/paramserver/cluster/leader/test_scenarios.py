@@ -17,7 +17,8 @@ import pytest
 from paramserver.cluster.leader.decisions import decide
 from paramserver.cluster.leader.failover import finish_catch_up, remove_unreachable
 from paramserver.cluster.leader.view import LeaderView, Registration
-from paramserver.cluster.map import Chain, ClusterMap, Member
+from paramserver.cluster.map import ClusterMap
+from paramserver.cluster.map_entries import Chain, Member
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
