@@ -12,7 +12,7 @@ from nodes.frameworks.loop.backend import AdapterOptions, Backend
 from nodes.frameworks.loop.metrics import LoggedMetrics
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
-from nodes.frameworks.loop.splitting import Splitter
+from nodes.frameworks.loop.splitting import StepSplitter
 from nodes.frameworks.loop.sums import Gradients, Microbatch
 from paramserver.errors import Diverged, UserError
 
@@ -41,7 +41,7 @@ class StepContext:
     backend: Backend
     options: AdapterOptions
     phase: PhaseState
-    splitter: Splitter
+    splitter: StepSplitter
     in_step: bool = field(default=False, init=False)
     in_microbatches: bool = field(default=False, init=False)
     passes: int = field(default=0, init=False)

@@ -28,7 +28,7 @@ from nodes.frameworks.loop.position import END, Loop
 from nodes.frameworks.loop.reading import DataReader
 from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.loop.splitting import Splitter
+from nodes.frameworks.loop.splitting import StepSplitter
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import (
     decode,
@@ -127,7 +127,7 @@ class Run:
             outer = OuterOptimizer(script.settings.diloco.build_optimizer())
             objects.append(outer)
         phase = script.prepare(objects, backend.description, seed)
-        splitter = Splitter(
+        splitter = StepSplitter(
             script,
             phase,
             backend.description,

@@ -12,7 +12,7 @@ from nodes.frameworks.loop.script import Script
 from paramserver.base import Span
 
 
-class Splitter:
+class StepSplitter:
     """Divides each step into parts, which the workers share, and a part into pieces that fit in memory.
 
     Args:

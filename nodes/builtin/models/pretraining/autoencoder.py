@@ -5,8 +5,8 @@ from __future__ import annotations
 from nodes.builtin.models.pretraining.plan import PretrainingStage
 from nodes.builtin.models.pretraining.step import (
     FIRST_STREAM_ID,
+    PretrainingContext,
     ReconstructionLoss,
-    StepContext,
     copy_decoder_gradient,
     split_rows,
 )
@@ -38,7 +38,7 @@ class Autoencoder:
         self._right = engine.empty((2 * rows, stage.units))
         self._decoded = engine.empty((rows, stage.inputs))
 
-    def __call__(self, step: StepContext) -> None:
+    def __call__(self, step: PretrainingContext) -> None:
         """Enqueue the gradient of a minibatch, summed over its examples."""
         engine, stage, rows = self._engine, self._stage, step.x.shape[0]
         weight, bias, visible_bias = stage.views(step.weights)

@@ -11,7 +11,7 @@ from nodes.builtin.models.execution import Activations, Parameters
 from nodes.builtin.models.pretraining.autoencoder import Autoencoder
 from nodes.builtin.models.pretraining.plan import Pretraining
 from nodes.builtin.models.pretraining.rbm import Rbm
-from nodes.builtin.models.pretraining.step import StepContext, chain_rows
+from nodes.builtin.models.pretraining.step import PretrainingContext, chain_rows
 from paramserver.training import MicrobatchInfo
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
@@ -87,14 +87,14 @@ class Pretrainer:
             activations: Computes the layers before the stage's layer.
             weights: The current weights.
             gradient: Receives the gradient, summed over the rows.
-            stats: [heads, 2]; row 0 receives `StepContext.stats`, and the other rows are zeroed.
+            stats: [heads, 2]; row 0 receives `PretrainingContext.stats`, and the other rows are zeroed.
             share: Identifies which microbatch of its step this is.
         """
         stage = self._stages[index]
         fill(self._engine, gradient.flat, 0.0)
         fill(self._engine, stats, 0.0)
         layer_input = activations.layer_input(stage.vertex, x, weights)
-        step = StepContext(
+        step = PretrainingContext(
             layer_input.view(0, (x.shape[0], stage.inputs)),
             weights.flat,
             gradient.flat,

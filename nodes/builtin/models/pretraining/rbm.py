@@ -5,8 +5,8 @@ from __future__ import annotations
 from nodes.builtin.models.pretraining.plan import PretrainingStage
 from nodes.builtin.models.pretraining.step import (
     FIRST_STREAM_ID,
+    PretrainingContext,
     ReconstructionLoss,
-    StepContext,
     chain_rows,
     copy_decoder_gradient,
     split_rows,
@@ -55,7 +55,7 @@ class Rbm:
         self._sum = engine.empty((stage.inputs,))
         self._energies = engine.empty((rows,))
 
-    def __call__(self, step: StepContext) -> None:
+    def __call__(self, step: PretrainingContext) -> None:
         """Enqueue the gradient of a minibatch, summed over its examples."""
         engine, stage, rows = self._engine, self._stage, step.x.shape[0]
         chain_span = Span(0, rows) if stage.chains is None else chain_rows(stage, step.share)
@@ -95,21 +95,23 @@ class Rbm:
         self._enqueue_gradients(step, visible, hidden)
         copy_decoder_gradient(engine, stage, step.gradient)
 
-    def _hidden_input(self, step: StepContext, visible: Array) -> Array:
+    def _hidden_input(self, step: PretrainingContext, visible: Array) -> Array:
         """Enqueue and return the hidden units' pre-activations, given the visible units."""
         weight, bias, _ = self._stage.views(step.weights)
         preactivation = self._hidden_preactivation.view(0, (visible.shape[0], self._stage.units))
         self._engine.matmul(visible, weight, preactivation, Epilogue(bias))
         return preactivation
 
-    def _visible_input(self, step: StepContext, hidden: Array) -> Array:
+    def _visible_input(self, step: PretrainingContext, hidden: Array) -> Array:
         """Enqueue and return the visible units' pre-activations, given the hidden units."""
         weight, _, bias = self._stage.views(step.weights)
         preactivation = self._visible_preactivation.view(0, (hidden.shape[0], self._stage.inputs))
         self._engine.matmul(hidden, weight, preactivation, Epilogue(bias), layout="nt")
         return preactivation
 
-    def _gibbs_steps(self, step: StepContext, state: Array, v_model: Array, h_model: Array) -> None:
+    def _gibbs_steps(
+        self, step: PretrainingContext, state: Array, v_model: Array, h_model: Array
+    ) -> None:
         """Enqueue k Gibbs steps from the hidden `state`, which persistent chains update in place.
 
         `v_model` receives the final visible samples, and `h_model` the final hidden means. Unless the
@@ -128,7 +130,7 @@ class Rbm:
             if i < stage.k - 1 or persistent:
                 sample(engine, stage.hidden, preactivation, state, rng_state, stream_id + 1)
 
-    def _enqueue_gradients(self, step: StepContext, visible: Array, hidden: Array) -> None:
+    def _enqueue_gradients(self, step: PretrainingContext, visible: Array, hidden: Array) -> None:
         """Enqueue the weight and bias gradients: the negative phase minus the positive phase."""
         engine, stage, rows = self._engine, self._stage, step.x.shape[0]
         v_data, v_model = split_rows(visible, rows)
@@ -154,7 +156,7 @@ class Rbm:
         column_sum(engine, v_data, self._sum)
         difference(engine, grad_visible, self._sum, grad_visible)
 
-    def _enqueue_pseudo_likelihood(self, step: StepContext, v_data: Array) -> None:
+    def _enqueue_pseudo_likelihood(self, step: PretrainingContext, v_data: Array) -> None:
         """Enqueue the summed negative log pseudo-likelihood of the binarized data."""
         engine, stage, rows = self._engine, self._stage, v_data.shape[0]
         sums = step.stats.view(1, (1,))

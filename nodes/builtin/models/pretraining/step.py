@@ -27,7 +27,7 @@ def chain_rows(stage: PretrainingStage, share: MicrobatchInfo) -> Span:
 
 
 @dataclass(frozen=True, slots=True)
-class StepContext:
+class PretrainingContext:
     """The device arrays of one pretraining minibatch.
 
     Attributes:
