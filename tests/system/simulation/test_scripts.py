@@ -34,7 +34,7 @@ Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(59, 62),  # with takeovers, joins and an interrupted total
+        range(59, 62),
         range(12),
         *(pytest.param(range(n, n + 200), marks=pytest.mark.long) for n in range(12, 3000, 200)),
     ],

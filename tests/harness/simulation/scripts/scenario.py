@@ -236,7 +236,7 @@ class ScriptScenario:
             codec=CODECS[seed // 4 % len(CODECS)] if seed % 4 == 3 else None,
             min_workers=rng.randint(1, len(workers) - len(late)),
             timeout=timeout,
-            seek=work * (0.0, 0.1, 0.5)[seed % 3],
+            seek=work * (0.0, 0.1, 0.5)[seed // 3 % 3],
             route=("step", "step", "step", *get_args(Route))[seed % 7],
             in_place=rng.random() < 0.4,
             speeds=tuple(rng.choice((1, 1, 3)) for _ in members),
