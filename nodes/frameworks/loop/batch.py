@@ -189,10 +189,20 @@ class Batch:
         if weight:  # a power of two, so that scaling by it is exact
             history.unit = 2.0 ** max(round(math.log2(weight / examples)), 0)
         history.calls = max(history.calls, *(record.calls for record in records))
-        context.end_microbatches(self.size, self._metrics)
+        weights = {"loss": float(examples)}
+        for name, (_, terms) in logged:
+            weights[name] = weights.get(name, 0.0) + terms
+        # In DiLoCo, this worker's examples stand for those of the whole step.
+        step_weights = {name: whole * terms for name, terms in weights.items()}
+        context.end_microbatches(self.size, self._metrics, step_weights)
         if rounds:
             self._metrics = rounds.end_microbatches(
-                place, self._examples, examples, self._metrics, probes=self._compares_content
+                place,
+                self._examples,
+                examples,
+                self._metrics,
+                weights,
+                probes=self._compares_content,
             )
         else:
             for name, _ in logged:

@@ -72,7 +72,8 @@ class StepContext:
         """Leave a step, and return its summary unless it has computed nothing or was cut short."""
         summary = self._summary
         if summary is not None:
-            summary = summary._replace(metrics=self.logged.pop())
+            metrics, weights = self.logged.pop()
+            summary = summary._replace(metrics=metrics, weights=weights)
         self._summary = None
         self.in_step = False
         self.backend.end_step()
@@ -105,8 +106,10 @@ class StepContext:
             raise UserError("iterate over a batch during its own step, not afterward or in advance")
         self.in_microbatches = True
 
-    def end_microbatches(self, size: int, means: Mapping[str, float]) -> None:
-        """End a loop over ``size`` examples, and record the ``means`` of its loss and metrics."""
+    def end_microbatches(
+        self, size: int, means: Mapping[str, float], weights: Mapping[str, float]
+    ) -> None:
+        """End a loop over ``size`` examples, and record its loss and metrics with their ``weights``."""
         script = self.script
         self.in_microbatches = False
         self.passes += 1
@@ -115,7 +118,7 @@ class StepContext:
             self._summary = StepSummary(
                 script.progress.steps, size, {}, self.backend.learning_rate()
             )
-        self.logged.add_pass(self.passes, means)
+        self.logged.add_pass(self.passes, means, weights)
         if not math.isfinite(means["loss"]):
             self.check_finite()
         # The main worker alone may have drawn random numbers before the loop.

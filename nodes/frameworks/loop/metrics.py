@@ -19,7 +19,8 @@ class LoggedMetrics:
 
     def __init__(self) -> None:
         self._by_name: dict[str, float] = {}
-        self._numbered: dict[str, float] = {}
+        self._weights: dict[str, float] = {}
+        self._numbered: dict[str, tuple[float, float]] = {}
         self._warned: set[str] = set()
 
     def add(self, metrics: Mapping[str, float]) -> None:
@@ -31,25 +32,36 @@ class LoggedMetrics:
         )
         self._by_name.update(metrics)
 
-    def add_pass(self, number: int, means: Mapping[str, float]) -> None:
+    def add_pass(
+        self, number: int, means: Mapping[str, float], weights: Mapping[str, float]
+    ) -> None:
         """Add the ``means`` of a step's loop over microbatches, whose ``number`` counts from 1.
 
         A name that the step already has gets that number, so a GAN reports ``loss`` and ``loss_2``.
+        ``weights`` has the number of terms in each mean.
         """
         for name, mean in means.items():
             if name in self._by_name:
-                self._numbered[f"{name}_{number}"] = mean
+                self._numbered[f"{name}_{number}"] = (mean, weights[name])
             else:
                 self._by_name[name] = mean
+                self._weights[name] = weights[name]
 
-    def pop(self) -> dict[str, float]:
-        """Return the metrics, and start anew. A numbered name yields to one that the script chose."""
+    def pop(self) -> tuple[dict[str, float], dict[str, float]]:
+        """Return the metrics and the weights of those that have one, and start anew.
+
+        A numbered name yields to one that the script chose.
+        """
         metrics = self._by_name
-        for name, mean in self._numbered.items():
-            metrics[unused_name(name, metrics)] = mean
+        weights = self._weights
+        for numbered, (mean, weight) in self._numbered.items():
+            name = unused_name(numbered, metrics)
+            metrics[name] = mean
+            weights[name] = weight
         self._by_name = {}
+        self._weights = {}
         self._numbered = {}
-        return metrics
+        return metrics, weights
 
     def warn_of_repeats(self, names: Iterable[str]) -> None:
         """Warn, once for each of ``names``, that a logged value has replaced an earlier one."""

@@ -171,6 +171,7 @@ class LocalRounds:
         examples: StepExamples,
         own: int,
         metrics: dict[str, float],
+        weights: dict[str, float],
         *,
         probes: bool,
     ) -> dict[str, float]:
@@ -189,7 +190,9 @@ class LocalRounds:
         self._due += examples.count
         if probes:
             self._probe = note_examples(context, examples)
-        add_metrics(self._sums.setdefault(place, {}), metrics, max(own, 1))
+        sums = self._sums.setdefault(place, {})
+        for name, mean in metrics.items():
+            add_metrics(sums, {name: mean}, weights[name])
         history = context.phase.loops[place]
         if history.metrics is None:  # no round has had this loop yet
             label = f"the first step at {place}"

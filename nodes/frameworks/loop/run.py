@@ -484,12 +484,10 @@ class Run:
         if summary is not None:
             progress.steps += 1
             # The run warns of a value that is not finite. It must not cost the epoch its other values.
-            counted = {
-                name: value
-                for name, value in summary.metrics.items()
-                if name == "loss" or math.isfinite(value)
-            }
-            add_metrics(progress.epoch_sums, counted, summary.examples)
+            for name, value in summary.metrics.items():
+                if name == "loss" or math.isfinite(value):
+                    weight = summary.weights.get(name, summary.examples)
+                    add_metrics(progress.epoch_sums, {name: value}, weight)
             self._script.group.report_step(
                 summary._replace(local=self._rounds.pop_work()) if self._rounds else summary
             )

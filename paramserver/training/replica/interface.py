@@ -37,6 +37,7 @@ class StepSummary(NamedTuple):
         learning_rate: The rate of the first parameter group, if the framework exposes it.
         local: In DiLoCo, the examples that this worker has computed outside of collectives, and the
             seconds that they took.
+        weights: The weight of a metric in the mean of its epoch. The default is ``examples``.
     """
 
     step: int
@@ -44,6 +45,7 @@ class StepSummary(NamedTuple):
     metrics: Mapping[str, float]
     learning_rate: float | None = None
     local: tuple[int, float] = (0, 0.0)
+    weights: Mapping[str, float] = {}
 
 
 class SavedState(NamedTuple):

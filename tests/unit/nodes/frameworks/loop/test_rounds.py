@@ -218,6 +218,18 @@ def test_a_loop_that_ends_with_a_break_counts_as_an_epoch(tmp_path: Path) -> Non
     assert Cluster(tmp_path).run(script)["a"].result() == 1
 
 
+def test_the_workers_mean_of_a_metric_respects_its_weights(tmp_path: Path) -> None:
+    def script(name: str) -> float:
+        run = NumpyRun(Model(2))
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.backward(1.0, x.mean(0))
+                run.log(recall=float(name == "b"), weight={"a": 1, "b": 6, "spare": 0}[name])
+        return batch.metrics["recall"]
+
+    assert Cluster(tmp_path).run(script)["a"].result() == 6 / (1 + 1 + 6)
+
+
 def test_weights_that_are_not_finite_end_the_run(tmp_path: Path) -> None:
     def script(name: str) -> Any:
         return train(lambda run, _: name == "b" and run._model.weights.fill(np.nan))
