@@ -49,7 +49,8 @@ class Result:
         pushes: Number of pushes that were ``applied``, ``duplicate`` or ``rejected``.
         peers: Number of peers in the cluster.
         replaced_peers: Local peers that died during the run and were restarted.
-        restarts: Automatic restarts after the last replica of a slice was lost.
+        restarts: Automatic restarts from a checkpoint, as after the loss of a slice's last replica or
+            of all workers of a script.
         main_gaps: The steps in which a script's code under ``is_main`` may not have completed,
             because the main worker was lost. Each entry has the first and the last step of a range.
             Steps count from 0, and code between two steps belongs to the later one.

@@ -96,10 +96,11 @@ def _duties(member: MemberInfo, status: Status, coordinator: str | None) -> str:
     }
     held = ", ".join(pluralize(count, noun) for noun, count in counts.items() if count)
     is_shard = "shard" in member.roles
+    worker = f"worker ({member.device})" if member.device else "worker"
     duties = {
         f"shard ({held or 'no slices'})": is_shard,
         f"placement group {member.placement_group}": is_shard and member.placement_group,
-        f"worker ({member.device or 'unknown device'})": "worker" in member.roles,
+        worker: "worker" in member.roles,
         "reducer": any(member.name in run["reducers"] for run in status["runs"]),
         "coordinator": member.name == coordinator,
         "driver": member.driver,

@@ -54,9 +54,10 @@ def _record_loss(run: ScriptRun, now: float) -> None:
     if vacancy is None:
         run.replicas.vacancy = Vacancy(since=now)
         if run.stop_reason is None:
+            effect = "training pauses" if run.spec.waits_for_main else "its code is skipped"
             message = (
-                "the run has no main worker: the script reads is_main in its set-up, so the "
-                "successor must start from the top"
+                f"the run has no main worker: {effect} until a successor has started the script, "
+                "which reads is_main before its first step"
             )
             run.journal.record_hint(message, now)
         return

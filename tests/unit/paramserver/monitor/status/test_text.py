@@ -50,12 +50,12 @@ def test_peers_and_progress_are_formatted() -> None:
     held = [{"name": name, "slices": own, "backups": backups} for name, own, backups in counts]
     assert lines_of(*peers, run=run, tables={"t": table(peers=held)}) == [
         "cluster lab: 6 peers, healthy",
-        "  both      a:1       shard (3 primary slices), worker (unknown device)  http://a:2/",
-        "  idle      a:1       no role                                            http://a:2/",
-        "  launcher  c:1       coordinator                                        http://a:2/",
-        "  spare     a:1       shard (2 backup slices)                            http://a:2/",
-        "  third     a:1       shard (1 primary slice, 2 backup slices)           http://a:2/",
-        "  w         lab:7000  worker (abacus)                                    http://a:2/",
+        "  both      a:1       shard (3 primary slices), worker          http://a:2/",
+        "  idle      a:1       no role                                   http://a:2/",
+        "  launcher  c:1       coordinator                               http://a:2/",
+        "  spare     a:1       shard (2 backup slices)                   http://a:2/",
+        "  third     a:1       shard (1 primary slice, 2 backup slices)  http://a:2/",
+        "  w         lab:7000  worker (abacus)                           http://a:2/",
         "run digits-1: epoch 3/3, step 1,234, loss 0.1234, accuracy 0.9721, "
         "9,872 examples/s on average, 2 workers",
         "  straggler w: its device hangs",
