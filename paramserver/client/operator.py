@@ -14,7 +14,7 @@ from paramserver.client.run_config import observe
 from paramserver.cluster import MemberInfo
 from paramserver.cluster.messages import DrainPeer, DrainStatus, GetHealth, GetHealthReply
 from paramserver.config import ClusterConfig, ClusterSecret
-from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver.errors import NotReady, ParamserverError, RequestFailed, UserError
 from paramserver.rpc import RequestMessage
 from paramserver.scheduler import RunDocument
 from paramserver.scheduler.messages import (
@@ -243,7 +243,17 @@ class Operator(Client):
                 return None
             return await self._pool.request(scheduler.address, message, timeout=remaining)
 
-        reply = await retry_until(self._maps, self._deadline(), attempt, SCHEDULER_UNAVAILABLE)
+        try:
+            reply = await retry_until(self._maps, self._deadline(), attempt, SCHEDULER_UNAVAILABLE)
+        except RequestFailed as error:
+            entry = self._maps.view.map.runs.get(run)
+            if entry is None or entry.script is None:
+                raise
+            # A script's scheduler is in its driver, whose address means nothing to the user.
+            raise RequestFailed(
+                "the run's driver does not respond; if it has ended, continue with "
+                f"`paramserver run --resume` ({error})"
+            ) from error
         if reply is None:
             raise _run_ended_error(run)
         return reply

@@ -11,10 +11,10 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.client.operator import Operator
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Block, Member, RunEntry, TableEntry
+from paramserver.cluster.map_entries import Block, Member, RunEntry, ScriptPlacement, TableEntry
 from paramserver.cluster.map_view import LocalMap, MapView
 from paramserver.config.spec.table import TableSpec
-from paramserver.errors import NotReady
+from paramserver.errors import NotReady, RequestFailed, Unreachable
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import CheckpointRequested, RequestCheckpoint, RunStatus
@@ -72,3 +72,22 @@ def test_wait_fails_when_the_run_is_gone() -> None:
 
     with pytest.raises(NotReady, match="run r has ended"):
         wait_for_checkpoint(withdraw)
+
+
+def test_the_dead_driver_of_a_script_is_named() -> None:
+    def refuse(view: MapView, state: Any) -> None:
+        script = ScriptPlacement(driver_address="driver:1", reducers=(), reducers_version=1)
+        entry = RunEntry(
+            name="r",
+            attempt=1,
+            tables=(),
+            chain=(),
+            chain_version=1,
+            driver=("driver", 1),
+            script=script,
+        )
+        view.map = ClusterMap(revision=2, runs={"r": entry})
+        raise Unreachable("cannot reach driver:1")
+
+    with pytest.raises(RequestFailed, match=r"driver does not respond.*--resume.*driver:1"):
+        wait_for_checkpoint(refuse)
