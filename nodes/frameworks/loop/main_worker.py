@@ -12,7 +12,7 @@ from nodes.frameworks.loop.workers import Workers, oldest
 from nodes.frameworks.state import ScriptState, decode, encode
 
 SMALL_BYTES = 64 << 10
-"""The largest variable that the workers compare when they meet after a step."""
+"""The largest variable that the workers compare whenever they meet after a step."""
 
 
 class MainWorker:
@@ -45,6 +45,7 @@ class MainWorker:
         self._was_read = False  # since the current step began
         self._has_met = False  # in the current step
         self._budget = Budget()
+        self._large_budget = Budget()  # one large comparison must not suspend the small ones
         self._compares = True  # at the next meeting
 
     @property
@@ -105,7 +106,9 @@ class MainWorker:
 
         The workers thus learn of its loss before they begin the next step, whose code they would have
         to skip. And a successor's ``run.state.best`` is that of the ``best.pt`` which it finds.
-        Only small variables are compared, within a `Budget`. If one differs, all are shared.
+        The small variables are compared first, and if one differs, all are shared. A large one may also
+        change alone, as a copy of the best weights does. Each comparison has a `Budget`. If either is
+        left out, the main worker's code counts as incomplete, so that its loss would be named.
         """
         workers = self._workers
         if workers.is_alone or self._has_met or not self._group.meets:
@@ -113,17 +116,22 @@ class MainWorker:
         started = time.thread_time()
         own = self._state.small_variable_checksums(SMALL_BYTES) if self._compares else None
         self._budget.spend("variables", time.thread_time() - started)
-        note = (own, self._budget.allows("variables"))
+        note = (own, self._budget.allows("variables"), self._large_budget.allows("large variables"))
         notes = workers.exchange("the end of a step", note).values()
-        self._compares = all(has_time for _, has_time in notes)
-        if any(checksums is None for checksums, _ in notes):
+        checksums, has_time, has_time_for_large = zip(*notes, strict=True)
+        self._compares = all(has_time)
+        if own is None or None in checksums:
             return
-        if all(checksums == own for checksums, _ in notes):
+        if any(one != own for one in checksums):
+            started = time.thread_time()
+            self.share_state()
+            self._budget.spend("variables", time.thread_time() - started)
+        elif None not in own.values():
             self._group.note_variables_shared()
-            return
-        started = time.thread_time()
-        self.share_state()
-        self._budget.spend("variables", time.thread_time() - started)
+        elif all(has_time_for_large):
+            started = time.monotonic()  # the further round trip counts too
+            self.share_state()
+            self._large_budget.spend("large variables", time.monotonic() - started)
 
     def barrier(self) -> None:
         """Wait until the main worker has run its code up to here, and has returned its files."""

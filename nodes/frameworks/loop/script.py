@@ -507,7 +507,10 @@ class Script:
         self._snapshot, self.saved_source = None, saved["source"]
         self.skipped_steps = self.progress.steps
         self.main.is_repeating = False
-        self.main.in_setup &= not self.progress.phases[self._phase_position].step
+        # The code that opens a worker's first epoch is set-up, as it is for the run's first workers.
+        # It may open a log under `is_main`, without which this worker cannot take over in that epoch.
+        if self._place != "epoch_start":
+            self.main.in_setup &= not self.progress.phases[self._phase_position].step
         self.workers.group = self._group
         self._group.arrive()
         if not self.workers.is_alone:

@@ -147,7 +147,7 @@ class _Reader:
 
     def parts(self, value: Any) -> list[tuple[str, Any]]:
         """Return the parts of a variable that get names of their own, with the names' suffixes."""
-        if id(value) in self._registered:
+        if id(value) in self._registered or _belongs_to_loop(value):
             return []
         if isinstance(value, ModuleType | type):
             path = vars(value).get("__file__")
@@ -188,12 +188,19 @@ class _Reader:
                 yield from self._read(item, depth + 1)
 
 
+def _belongs_to_loop(value: Any) -> bool:
+    """Return True for a ``Run``, a ``Backend`` and the like, even of the user's own subclass."""
+    return any(base.__module__.startswith("nodes.frameworks.loop.") for base in type(value).__mro__)
+
+
 def _items(value: Any) -> Any:
     """Return the items of a container, or the attributes of an object that may hold state."""
     if isinstance(value, dict):
         return value.values()
     if isinstance(value, list | tuple | set | deque):
         return value
+    if _belongs_to_loop(value):
+        return ()
     is_own = type(value) in NAMESPACES or is_user_defined(type(value))
     if isinstance(value, ModuleType) or (not is_own and package_of(type(value)) in _OPAQUE):
         return ()

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from nodes.errors import NotAdmitted
+from nodes.frameworks.state import suspects
 from paramserver.errors import TryAgain
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.script_threads import Threads
@@ -276,6 +277,53 @@ def test_a_successor_has_the_variables_of_the_last_step_and_their_files(three: T
         results = three.run(script)
     assert results["b"].result() == results["c"].result() == 12
     return_files.assert_called_once()
+
+
+@pytest.mark.parametrize("has_time", [True, False])
+def test_a_large_variable_counts_as_shared_only_once_it_is(has_time: bool, three: Threads) -> None:
+    def script(name: str) -> None:
+        run = NumpyRun(Model(1))
+        run.state.best = np.zeros(10_000)
+        for number in run.steps(14):
+            if (name, number) == ("b", 12):
+                note.reset_mock()
+            if (name, number) == ("b", 13):
+                assert note.called == run.state.best.all() == has_time
+            step(run, run.split(BATCHES[0]))
+            if run.is_main and number == 12:
+                run.state.best += 1
+
+    def allows(kind: str, *_: float) -> bool:
+        return has_time or kind != "large variables"
+
+    with (
+        mock.patch.object(three.workers["b"], "note_variables_shared") as note,
+        mock.patch("nodes.frameworks.loop.budget.Budget.allows", side_effect=allows),
+    ):
+        values(three.run(script))
+
+
+@pytest.mark.parametrize("join", [("prepare", 1), ("epoch_start", 2), IN_EPOCH_1])
+def test_an_epochs_opening_is_set_up_wherever_a_worker_joins(join: Any, tmp_path: Path) -> None:
+    def script(name: str) -> None:
+        run = NumpyRun(Model(1))
+        for _ in run.epochs(3):
+            bool(run.is_main)  # as a script does to open this epoch's log
+            epoch(run)
+
+    threads = Threads(tmp_path, b=join)
+    with mock.patch.object(threads.workers["b"], "require_main_setup") as require:
+        values(threads.run(script))
+    require.assert_called_once()
+
+
+def test_a_subclass_of_run_is_no_suspect() -> None:
+    with new_script():
+        run = NumpyRun(Model(1))
+        holder = [run]
+        before = suspects.fingerprints(run._script.state)
+        epoch(holder[0])
+        assert suspects.differing(before, suspects.fingerprints(run._script.state)) == []
 
 
 @pytest.mark.parametrize(("reads_in", "noted"), [(None, 0), ("epoch", 2), ("step", 10)])
