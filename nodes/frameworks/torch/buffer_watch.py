@@ -36,6 +36,8 @@ EARLY_LOOPS = 4
 """After so many loops, the values of a buffer that seems constant are compared only if it is small."""
 MAX_REWRITES = 2
 """A cache that gets other values of the same shape more often than this causes a warning."""
+MAX_INCREASES = 2
+"""So does other state that all microbatches increase alike more often than this, and never decrease."""
 NOISE = 1e-5
 """The relative difference between two repeats that a GPU's order of summation can explain."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -60,24 +62,32 @@ class _FirstChange(NamedTuple):
 class BufferWatch:
     """Watches the buffer ``name`` of a module, which messages call ``label``.
 
+    A buffer that ``is_late`` was registered within the loop. Its initial values are unknown, and other
+    workers may not have it, so it is treated as a cache.
+
     Attributes:
         kind: What the buffer is. A persistent one is state, and any other is unknown until it changes.
     """
 
-    def __init__(self, module: Any, name: str, label: str) -> None:
+    def __init__(self, module: Any, name: str, label: str, *, is_late: bool = False) -> None:
         self._module = module
         self._name = name
         self._label = label
         is_persistent = name not in getattr(module, "_non_persistent_buffers_set", ())
         self.kind: Literal["unknown", "cache", "counter", "state"] = "unknown"
         self._max_elements = MAX_COUNTER_ELEMENTS
-        if is_persistent:
+        self.is_late = is_late
+        if is_late:
+            self.kind = "cache"
+        elif is_persistent:
             self.kind = "state"
             self._max_elements = MAX_CHANGING_ELEMENTS
         self._known = _Known(None, 0, None)
         self._first: _FirstChange | None = None
         self._loops = 0
         self._rewrites = 0
+        self._increases = 0
+        self._may_count = True
 
     @property
     def tensor(self) -> Any:
@@ -142,6 +152,25 @@ class BufferWatch:
         else:
             self._module._buffers[self._name] = values
 
+    def note_common_change(self, values: Any) -> None:
+        """Warn if the ``values`` on which several microbatches agree look like those of a counter.
+
+        Adding up such changes would be right for ``seen += len(x)``, but wrong for ``seen.fill_(n)``.
+        """
+        if not (
+            self._may_count and _is_alike(values, self.values) and _differ(values, self.values)
+        ):
+            return
+        self._may_count = bool(np.all(TORCH.to_numpy(values) >= TORCH.to_numpy(self.values)))
+        self._increases += 1
+        if self._may_count and self._increases > MAX_INCREASES:
+            self._may_count = False
+            log.warning(
+                f"every microbatch increases the buffer {self._label} alike, which counts only once "
+                "per step: if it should add up, make it an integer scalar, register it with "
+                "persistent=False, or update it after the loop over the batch"
+            )
+
     def end_loop(self) -> None:
         """Note the end of a loop over microbatches. A change that was not repeated by now stays."""
         self._first = None
@@ -174,7 +203,6 @@ class BufferWatch:
         if self.is_combined:
             self._known = first.before
         else:
-            self._max_elements = SMALL_ELEMENTS
             self.remember()
 
     def _kind_after_repeat(self, first: _FirstChange) -> Literal["cache", "counter", "state"]:
@@ -205,7 +233,16 @@ class BufferWatch:
         if not _is_alike(self.tensor, self.values):
             return
         self._rewrites += 1
-        if self._rewrites == MAX_REWRITES + 1:
+        if self._rewrites != MAX_REWRITES + 1:
+            return
+        self._max_elements = SMALL_ELEMENTS  # larger copies were needed only for this warning
+        if self.is_late:
+            log.warning(
+                f"the microbatches keep changing the buffer {self._label}, which was registered within "
+                "the loop, so their changes are not combined: unless it is a cache, register it "
+                "before the loop, if only as None"
+            )
+        else:
             log.warning(
                 f"the microbatches keep rewriting the buffer {self._label}, which will reflect only "
                 "one worker's microbatches: unless it is a cache, pass its values to run.output(), "

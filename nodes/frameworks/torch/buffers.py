@@ -44,6 +44,8 @@ class Buffers:
     """
 
     def __init__(self) -> None:
+        self._modules: dict[str, Any] = {}
+        self._registered = 0  # the number of their buffers at the last search
         self._norms: list[Any] = []
         self._others: dict[str, BufferWatch] = {}
         self._watches: dict[tuple[Any, str], BufferWatch] = {}  # the same, by module and name
@@ -54,16 +56,27 @@ class Buffers:
     def find(self, modules: dict[str, Any]) -> None:
         """Watch the buffers that the modules have now, and keep what is known about them."""
         self._norms = [m for m in modules.values() if is_normalization(m) and m.track_running_stats]
+        self._modules = modules
+        self._watches = {key: watch for key, watch in self._watches.items() if not watch.is_late}
+        self._watch_all(is_late=False)
+
+    def _watch_all(self, *, is_late: bool) -> None:
         earlier = self._watches
         self._watches = {}
         self._others = {}
-        for prefix, module in modules.items():
+        self._registered = self._count_registered()
+        for prefix, module in self._modules.items():
             for name in module._buffers.keys():  # noqa: SIM118 (TorchScript's is not a dict)
                 if not (is_normalization(module) and name in STATISTICS):
                     key = f"{prefix}.{name}"
-                    watch = earlier.get((module, name)) or BufferWatch(module, name, key)
+                    watch = earlier.get((module, name))
+                    if watch is None:
+                        watch = BufferWatch(module, name, key, is_late=is_late)
                     self._watches[module, name] = watch
                     self._others[key] = watch
+
+    def _count_registered(self) -> int:
+        return sum(len(module._buffers) for module in self._modules.values())
 
     def counters(self) -> dict[str, Any]:
         """Return a copy of each buffer that is not persistent, and has turned out to be a counter."""
@@ -99,6 +112,8 @@ class Buffers:
         lazy = torch.nn.parameter.is_lazy
         self._training = [module for module in self._norms if not lazy(module.running_mean)]
         self._before = self._gather()
+        if self._count_registered() > self._registered:
+            self._watch_all(is_late=True)
         for key in self._changed():
             self._others[key].remember()
 
@@ -169,6 +184,8 @@ class Buffers:
                     "quantization-aware training and queues of examples do, and no combination of "
                     "them is right: update it after the loop over the batch, or pass microbatches=1"
                 )
+            if len(values) > 1:
+                self._others[key].note_common_change(values[0])
             self._others[key].assign(values[0])
 
     def _combined(self, results: Sequence[Sequence[Any]]) -> list[Any]:

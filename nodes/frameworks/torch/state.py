@@ -275,6 +275,11 @@ def attributes_of(module: Any) -> dict[str, Any]:
 def _capture_module(module: Any) -> dict[str, Any]:
     state = {_plain(name): one for name, one in module.state_dict(keep_vars=True).items()}
     buffers = {_plain(name): one for name, one in module.named_buffers()}
+    # A worker may have filled these from a mark or a preview, before the script cleared them.
+    for prefix, owner in module.named_modules():
+        for key, buffer in owner._buffers.items():
+            if buffer is None:
+                buffers[_plain(f"{prefix}.{key}".lstrip("."))] = None
     local = {
         "buffers": {name: one for name, one in buffers.items() if name not in state},
         "attributes": [attributes_of(one) for one in module.modules()],
@@ -291,13 +296,16 @@ def _restore_module(module: Any, tree: Any) -> None:
         saved = state.get(name, parameter)
         if saved.dtype != parameter.dtype:  # load_state_dict would convert it silently
             raise TypeError(f"{name} is {parameter.dtype} here, but {saved.dtype} there")
-    # A script may replace a buffer by one of another shape, or fill one that was None.
+    # A script may replace a buffer by one of another shape, clear it, or fill one that was None.
     for prefix, owner in module.named_modules():
         for key, buffer in list(owner._buffers.items()):
             name = _plain(f"{prefix}.{key}".lstrip("."))
             saved = state.get(name, local["buffers"].get(name, buffer))
-            if saved is not buffer:
-                owner._buffers[key] = saved if buffer is None else saved.to(buffer.device)
+            if saved is buffer:
+                continue
+            if saved is not None and buffer is not None:
+                saved = saved.to(buffer.device)
+            owner._buffers[key] = saved
     own = module.state_dict()
     names = {_plain(name): name for name in own}
     own.clear()  # it keeps the modules' versions in an attribute

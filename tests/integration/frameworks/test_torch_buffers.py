@@ -13,6 +13,7 @@ from torch import nn
 import paramserver.torch
 from nodes.frameworks.state import export_model
 from paramserver.errors import UserError
+from tests.harness.previews import FollowingGroup, RecordingGroup
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script, script_with
 
@@ -123,3 +124,53 @@ def test_what_stays_one_workers_own_is_a_warning(caplog: pytest.LogCaptureFixtur
         train(COUNTERS["in place"])
     for text in ("keep rewriting", "in run.evaluate(),", "in DiLoCo,"):
         assert caplog.text.count(f"{text} the buffer Layer.load") == 1
+
+
+@pytest.mark.parametrize(
+    ("persistent", "update", "warning"),
+    [
+        (True, lambda seen, x: seen.add_(len(x)), "increases the buffer Layer.seen"),
+        (True, lambda seen, _: seen.neg_().add_(1), None),
+        (False, lambda seen, x: seen.clamp_(min=x.amax(0)), "rewriting the buffer Layer.seen"),
+        (False, lambda seen, _: seen.fill_(1), None),
+        (None, lambda seen, x: seen.add_(counts(x)), "Layer.seen, which was registered within"),
+        (None, lambda seen, _: seen.fill_(1), None),
+    ],
+)
+def test_a_buffer_that_misses_microbatches_is_a_warning(
+    persistent: bool | None, update: Any, warning: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    def forward(model: Layer, x: Any) -> None:
+        if not hasattr(model, "seen"):
+            model.register_buffer("seen", torch.zeros(512, 4), persistent=False)
+        update(model.seen, x)
+
+    model = Layer(forward)
+    if persistent is not None:
+        model.register_buffer("seen", torch.zeros(512, 4), persistent=persistent)
+    with new_script():
+        run = paramserver.torch.prepare(model, microbatches=2)
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.backward(model(x).mean())
+    assert caplog.text.count(warning or "the buffer") == bool(warning)
+
+
+def test_a_newcomer_drops_a_buffer_that_was_cleared_after_its_preview(tmp_path: Path) -> None:
+    def script() -> int:
+        model = Layer(COUNTERS["created lazily"])
+        run = paramserver.torch.prepare(model, microbatches=2)
+        for batch in run.steps(BATCHES):
+            for x in batch:
+                run.backward(model(x).mean())
+            if run.step == 4:
+                model.lazy = None
+        return int(model.lazy.sum())
+
+    recording = RecordingGroup(tmp_path)
+    with new_script(recording):
+        assert script() == 24
+    group = FollowingGroup(recording, 3)
+    with group.virtual_time(), new_script(group):
+        assert script() == 24
+    assert group.admitted == 4
