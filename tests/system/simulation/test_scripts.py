@@ -271,6 +271,7 @@ def test_run_stops_with_a_checkpoint_if_no_successor_can_be_admitted(obstacle: s
     run = lose_main(obstruct, spoiled=MID_EPOCH, replaced_after=10.0 if obstacle else 0.1)
     stopped, resumed = run.results
     assert (obstacle or "only at the start of an epoch") in str(stopped.stopped_because)
+    assert obstacle or "may lack the same state" in str(stopped.stopped_because)
     steps = 2 if obstacle else 3  # the successor fails within a step
     assert f"-step{steps}-" in str(stopped.checkpoint)
     assert stopped.main_gaps == resumed.main_gaps == [(1, steps - 1)]

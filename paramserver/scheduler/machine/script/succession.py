@@ -109,8 +109,9 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
         group.is_holding("step") or group.is_holding("loop_end")
     ):
         reason = (
-            "its successor can join only at the start of an epoch. Register the state that it lacks, "
-            "or let such a run finish the epoch without a main worker: --set wait_for_main=false"
+            "its successor can join only at the start of an epoch. A resume from within this epoch "
+            "may lack the same state, and then trains differently. Register that state, or let such "
+            "a run finish the epoch without a main worker: --set wait_for_main=false"
         )
         give_up(run, reason, now)
     elif silence > spec.recovery_timeout:
