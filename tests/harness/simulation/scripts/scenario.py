@@ -30,6 +30,7 @@ CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
 ALWAYS: tuple[Place, ...] = (*MID_EPOCH, "epoch_start")
 Route = Literal["step", "epoch_start", "second_preview", "falls_behind"]
+ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
     ("nodes.frameworks.state_files.RANGE_BYTES", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
@@ -237,7 +238,7 @@ class ScriptScenario:
             min_workers=rng.randint(1, len(workers) - len(late)),
             timeout=timeout,
             seek=work * (0.0, 0.1, 0.5)[seed // 3 % 3],
-            route=("step", "step", "step", *get_args(Route))[seed % 7],
+            route=ROUTES[seed % len(ROUTES)],
             in_place=rng.random() < 0.4,
             speeds=tuple(rng.choice((1, 1, 3)) for _ in members),
             slow=rng.choice((0.0, 0.02, 0.1)),
