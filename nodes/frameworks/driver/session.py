@@ -209,7 +209,8 @@ class ScriptSession(Session[ScriptPlan]):
             loss = await files.wait_for_last_files(
                 lambda name: name not in supervisor.gone, patience
             )
-            if loss is not None and is_required:
+            # A script without any file at its end could have written one only in an exit handler.
+            if loss is not None and is_required and files.has_outputs:
                 raise TryAgain(loss)
             if loss is not None:
                 echo(f"warning: {loss}")

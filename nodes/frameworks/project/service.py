@@ -118,6 +118,11 @@ class ProjectService:
         self._progress += 1
 
     @property
+    def has_outputs(self) -> bool:
+        """True if the script has written a file, or has one open, as far as the driver knows."""
+        return bool(self._returned or self._awaited)
+
+    @property
     def _is_applying(self) -> bool:
         return self._applying is not None and not self._applying.done()
 

@@ -62,6 +62,28 @@ def test_end_of_a_script_without_is_main_is_repeated_only_to_return_its_files(
     assert attempts == ({1, 2} if writes_file else {1})
 
 
+def test_script_without_files_is_done_although_its_main_worker_never_exits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    runs = []
+    end = ScriptReplica.end
+
+    async def remember(run: ScriptRun, replica: ScriptReplica) -> None:
+        runs.append(run)
+
+    async def die_or_end(replica: ScriptReplica, *, needs_main: bool) -> None:
+        if replica.is_main and not runs[0].faults:
+            runs[0].crash(replica.me.name, at=0.1)
+            await replica.ended()
+        await end(replica, needs_main=needs_main)
+
+    monkeypatch.setattr(ScriptRun, "before_closing", remember)
+    monkeypatch.setattr(ScriptReplica, "end", die_or_end)
+    events_of("ab", steps=4, uses_main=False)
+    assert runs[0].faults
+    assert [(one.status, one.restarts) for one in runs[0].results] == [("done", 0)]
+
+
 def test_late_host_does_not_wait_long_for_the_preview_of_a_silent_worker() -> None:
     # The patience with a sole worker would outlast the simulation.
     loss = HostLoss(2, 0.0, ("a",), is_silent=True)
