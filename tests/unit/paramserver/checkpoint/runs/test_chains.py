@@ -23,6 +23,7 @@ from paramserver.checkpoint.runs.saved import Checkpoint, load_latest, open_log
 from paramserver.checkpoint.runs.snapshots import Snapshot
 from paramserver.checkpoint.runs.versions import VersionReader
 from paramserver.checkpoint.slices import files
+from paramserver.config import ClusterConfig
 from paramserver.config.spec.rows import RowBlock, RowsSpec, keys_of, merge_blocks
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
@@ -249,10 +250,12 @@ async def test_a_download_has_the_inherited_files(trainer: Trainer, tmp_path: Pa
     (target / MANIFEST_FILE).parent.mkdir(parents=True)
     (target / MANIFEST_FILE).write_bytes(encode_manifest(last.manifest))
 
-    async def request(message: Any, into: list[memoryview]) -> None:
+    async def send(message: Any, body: Any, into: list[memoryview], on_progress: Any) -> None:
         into[0][:] = (last.directory.parent / message.folder / message.name).read_bytes()
 
-    await StoredRuns._download_checkpoint(mock.Mock(_request=request), "run", target)
+    runs = StoredRuns(mock.Mock(), mock.Mock(), ClusterConfig())
+    with mock.patch.object(runs, "_send", send):
+        await runs._download_checkpoint("run", target)
     adopt_checkpoint(target, RunLog(open_log(target)))
     assert on_disk(load_latest(target)) == on_disk(last)
 
