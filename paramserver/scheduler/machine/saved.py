@@ -31,15 +31,18 @@ class SavedSums:
     by_name: NamedMetrics = field(default_factory=dict)
     weight: Annotated[float, Field(ge=0)] | None = None
     weights: MetricWeights = field(default_factory=dict)
+    omitted: str | None = None
 
     @classmethod
     def of(cls, sums: MetricSums) -> Self:
         """Return the stored form of ``sums``."""
-        return cls(sums.examples, sums.by_name, sums.weight, sums.weights)
+        return cls(sums.examples, sums.by_name, sums.weight, sums.weights, sums.omitted)
 
     def restore(self) -> MetricSums:
         """Return sums that the scheduler can add to."""
-        return MetricSums(self.examples, dict(self.by_name), self.weight, dict(self.weights))
+        return MetricSums(
+            self.examples, dict(self.by_name), self.weight, dict(self.weights), self.omitted
+        )
 
 
 @dataclass(frozen=True)
@@ -71,8 +74,7 @@ class SavedCurve:
         points = [
             CurvePoint(one.examples, one.learning_rate, one.sums.restore()) for one in self.points
         ]
-        names = {"loss"}.union(*(point.sums.by_name for point in points))
-        return Curve(points=points, every=self.every, in_last=self.in_last, names=names)
+        return Curve(points=points, every=self.every, in_last=self.in_last)
 
 
 @dataclass(kw_only=True)

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Container
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Annotated
 
 from pydantic import Field, PlainSerializer, PositiveInt
@@ -153,14 +154,19 @@ class Curve:
         points: The points, oldest first.
         every: Number of results per point.
         in_last: Number of results in the last point so far.
-        names: The metrics that the points may have, within `CURVE_LIMIT`. For the others, the status
-            has only the latest values and the events.
     """
 
     points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = field(default_factory=list)
     every: Annotated[Count, Field(gt=0)] = 1
     in_last: Count = 0
-    names: set[str] = field(default_factory=lambda: {"loss"})
+
+    @cached_property
+    def names(self) -> set[str]:
+        """The metrics that the points have, within `CURVE_LIMIT`; `add` keeps this up to date.
+
+        For the other metrics, the status has only the latest values and the events.
+        """
+        return {"loss"}.union(*(point.sums.by_name for point in self.points))
 
     @property
     def room(self) -> int:
