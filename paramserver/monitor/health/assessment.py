@@ -28,6 +28,7 @@ from paramserver.cluster.messages import (
 )
 from paramserver.config import is_loopback
 from paramserver.monitor.health.slow_link import find_slow_host
+from paramserver.rpc import TransferAverages
 
 MAX_PROBLEMS_PER_KIND = 8
 MAX_NAMES = 3
@@ -86,10 +87,15 @@ class HealthTracker:
 
     def __init__(self) -> None:
         self._since: dict[tuple[ProblemKind, str], float] = {}
+        self._transfers: dict[str, Sequence[TransferAverages]] = {}
 
     def assess(self, evidence: Evidence, now: float) -> list[Problem]:
         """Return the cluster's problems at ``now`` (monotonic seconds), the most serious first."""
-        findings = _Assessment(evidence).findings()
+        # A leader behind the slow link gets many replies late. If it forgot their senders' transfers
+        # meanwhile, the finding would never last through its grace period.
+        latest = self._transfers | {name: one.transfers for name, one in evidence.reports.items()}
+        self._transfers = {name: latest[name] for name in evidence.view.present if name in latest}
+        findings = _Assessment(evidence, self._transfers).findings()
         self._since = {one[:2]: self._since.get(one[:2], now) for one in findings}
         subjects: dict[tuple[ProblemKind, str, tuple[str, ...]], list[str]] = {}
         for kind, subject, text, peers in findings:
@@ -119,9 +125,12 @@ def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
 
 
 class _Assessment:
-    """Derives the findings from one snapshot of the evidence."""
+    """Derives the findings from one snapshot of the evidence, and each peer's latest transfers."""
 
-    def __init__(self, evidence: Evidence) -> None:
+    def __init__(
+        self, evidence: Evidence, transfers: Mapping[str, Sequence[TransferAverages]]
+    ) -> None:
+        self._transfers = transfers
         self._evidence = evidence
         self._view = view = evidence.view
         self._shards = [p for _, p in sorted(view.present.items()) if "shard" in p.roles]
@@ -152,9 +161,8 @@ class _Assessment:
         hosts = {name: peer.member.host for name, peer in view.present.items()}
         reports = [
             (local if is_loopback(hosts[name]) else hosts[name], transfers)
-            for name, report in sorted(evidence.reports.items())
-            if name in hosts
-            for transfers in report.transfers
+            for name in sorted(self._transfers)
+            for transfers in self._transfers[name]
         ]
         holders = {member for chain in view.map.chains for member in chain.members}
         holders.update(view.map.reducing_shards)
