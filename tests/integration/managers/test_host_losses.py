@@ -46,6 +46,7 @@ for step in run.steps({STEPS}):
         print(step, time.time(), file=file)
 """
 OPTIONS = ("--json", "--microbatches", "8", "--cpus", "1", "--output", "out")
+OPTIONS += ("--set", "device.select=numpy")  # otherwise each new host would probe its OpenCL device
 MODEL = "out/model.safetensors"
 
 
