@@ -29,7 +29,7 @@ from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.checkpoint.tensor_files import TensorFile
 from paramserver.checkpoint.tensors import write_safetensors
 from paramserver.config.spec.rows import RowsSpec, coalesce
-from paramserver.errors import BadCheckpoint, ShardFull, StorageFailed
+from paramserver.errors import BadCheckpoint, ShardFull, StorageFailed, StorageFull
 from paramserver.shard.rows import scan
 from paramserver.training.driver.best_model import BEST_FILE, read_validation
 from paramserver.training.driver.plan import Plan, Resume
@@ -307,7 +307,7 @@ async def test_a_full_disk_is_trimmed_to_two_checkpoints_and_the_model_is_still_
     undisturbed: Result, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*_: object) -> None:
-        raise StorageFailed("No space left on device")
+        raise StorageFull("No space left on device")
 
     async with row_cluster(1, 1) as cluster:
         await cluster.train(RowTask(epochs=1).plan(), tmp_path)
