@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from paramserver.training.blobs.batches import BatchServer, split_batch, transfer_in_batches
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router
-    from paramserver.training.detached.client import StoredRuns, connect_stored_runs
+    from paramserver.training.detached.client import ClusterRuns, StoredRuns, connect_stored_runs
     from paramserver.training.detached.host import DriverHost
+    from paramserver.training.detached.service import StoredRunService
     from paramserver.training.detached.stored import (
         CHECKPOINT_PREFIX,
         MANIFEST_FILE,

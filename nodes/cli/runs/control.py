@@ -24,7 +24,7 @@ from paramserver.client import Operator
 from paramserver.cluster import Records, read_map
 from paramserver.config import MAX_RATE
 from paramserver.errors import BadVersion, InvalidDocument, TryAgain, UserError
-from paramserver.training import StoredRuns, discard
+from paramserver.training import ClusterRuns, discard
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
 Outcome = tuple[Literal["ended", "discarded", "dequeued", "stopping"], str]
@@ -116,7 +116,7 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
     """
     name, _, target = resolve_run(run, cluster)
 
-    async def request(runs: StoredRuns) -> Outcome:
+    async def request(runs: ClusterRuns) -> Outcome:
         found = await find(runs, name)
         if found.state is not None and not found.state.ended:
             await runs.stop(name)
@@ -131,7 +131,7 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
     print_result({"run": name, "outcome": outcome}, [], json_=json_)
 
 
-async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
+async def _wait_for_stop(runs: ClusterRuns, run: str, found: Found) -> Found:
     """Wait until a run that the cluster stores has ended, after it was asked to stop.
 
     The wait also ends if the process that submitted the run turns out to be driving it. That process
@@ -154,7 +154,7 @@ async def _wait_for_stop(runs: StoredRuns, run: str, found: Found) -> Found:
 
 
 async def _stop_attached(
-    runs: StoredRuns, target: ClusterTarget, run: str, found: Found
+    runs: ClusterRuns, target: ClusterTarget, run: str, found: Found
 ) -> Outcome:
     """Stop a run whose driver is the process that submitted it, and return what happened.
 

@@ -25,7 +25,7 @@ from paramserver.config import PeerConfig, RunSpec, ScriptRunSpec, TableRunSpec,
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode, RunPage
 from paramserver.peer import Peer
-from paramserver.training import LOG_FILE, Result, RunState, StoredRuns, withdraw
+from paramserver.training import LOG_FILE, ClusterRuns, Result, RunState, withdraw
 from paramserver.training.detached.messages import Part
 
 Directory = Annotated[
@@ -47,7 +47,7 @@ def logs(
     """
     name, _, target = resolve_run(run, cluster)
 
-    async def show(runs: StoredRuns) -> None:
+    async def show(runs: ClusterRuns) -> None:
         await _require_stored(runs, name)
         await _show_logs(
             runs, name, lambda line: print(escape_controls(line), flush=True), follow=follow
@@ -56,7 +56,7 @@ def logs(
     call(target, show)
 
 
-async def _require_stored(runs: StoredRuns, run: str) -> None:
+async def _require_stored(runs: ClusterRuns, run: str) -> None:
     state = (await find(runs, run)).state
     if state is None or state.attached:
         raise UserError(
@@ -65,7 +65,7 @@ async def _require_stored(runs: StoredRuns, run: str) -> None:
 
 
 async def _show_logs(
-    runs: StoredRuns, run: str, write: Callable[[str], None], *, follow: bool
+    runs: ClusterRuns, run: str, write: Callable[[str], None], *, follow: bool
 ) -> None:
     """Download the output of a detached run's drivers, and pass it to ``write`` line by line.
 
@@ -106,7 +106,7 @@ def download(
     name, directory, target = resolve_run(run, cluster)
     directory = output or directory
 
-    async def copy(runs: StoredRuns) -> RunState:
+    async def copy(runs: ClusterRuns) -> RunState:
         await _require_stored(runs, name)
         return await download_run(runs, name, directory)
 
@@ -202,7 +202,7 @@ def delete(
         )
     name, _, target = resolve_run(run, cluster)
 
-    async def request(runs: StoredRuns) -> None:
+    async def request(runs: ClusterRuns) -> None:
         if not await runs.hosts():
             raise UserError(f"no shard of cluster {target.cluster.name} has cluster.storage")
         await runs.delete(name)
@@ -231,7 +231,7 @@ def attach(
     name, directory, target = resolve_run(run, cluster)
     directory = output or directory
 
-    async def follow(runs: StoredRuns) -> RunState | RunSpec:
+    async def follow(runs: ClusterRuns) -> RunState | RunSpec:
         state, _, spec, driven = await find(runs, name)
         stored = state is not None and not (state.ended and spec is not None and not spec.tenure)
         if driven and (state is None or state.attached or not stored):

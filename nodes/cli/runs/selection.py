@@ -23,7 +23,7 @@ from paramserver.client import Operator
 from paramserver.cluster import Document, is_name
 from paramserver.config import RunSpec
 from paramserver.errors import ParamserverError, UserError
-from paramserver.training import RUNS, RunState, StoredRuns, connect_stored_runs, read_submitted
+from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
 
 T = TypeVar("T")
 
@@ -121,7 +121,7 @@ def _only_run(target: ClusterTarget) -> str:
     return names[0]
 
 
-def call(target: ClusterTarget, request: Callable[[StoredRuns], Awaitable[T]]) -> T:
+def call(target: ClusterTarget, request: Callable[[ClusterRuns], Awaitable[T]]) -> T:
     """Run ``request`` with a connection to a cluster's runs, and return its result."""
 
     async def connected() -> T:
@@ -148,7 +148,7 @@ class Found(NamedTuple):
     driven: bool
 
 
-async def look_up(runs: StoredRuns, name: str, *, stored: bool = True) -> Found:
+async def look_up(runs: ClusterRuns, name: str, *, stored: bool = True) -> Found:
     """Return what the cluster knows about the run ``name``, and whether its driver is alive.
 
     The coordinator is always asked. The cluster's storage is asked too if ``stored`` is true.
@@ -160,7 +160,7 @@ async def look_up(runs: StoredRuns, name: str, *, stored: bool = True) -> Found:
     return Found(state, document, spec, driven)
 
 
-async def find(runs: StoredRuns, name: str) -> Found:
+async def find(runs: ClusterRuns, name: str) -> Found:
     """Look a run up; raise `UserError` if the cluster does not know it."""
     found = await look_up(runs, name, stored=bool(await runs.hosts()))
     if found.state is None and found.spec is None:
@@ -168,7 +168,7 @@ async def find(runs: StoredRuns, name: str) -> Found:
     return found
 
 
-async def read_rows(runs: StoredRuns) -> list[dict[str, object]]:
+async def read_rows(runs: ClusterRuns) -> list[dict[str, object]]:
     """Describe a cluster's runs: the detached ones, the oldest first, and then the attached ones."""
     states = await runs.states() if await runs.hosts() else []
     rows = {state.run: stored_row(state) for state in states}

@@ -5,7 +5,8 @@ and another shard starts a new driver if the first one fails. The training itsel
 `paramserver.training.driver`, as in any other run.
 
 - `stored` defines the files in the storage, and how tenures fence earlier drivers. Start reading there.
-- `host` runs on each shard. It serves requests about stored runs and starts their drivers.
+- `service` answers requests about stored runs.
+- `host` runs on each shard. It offers that service, and starts the runs' drivers.
 - `writer` runs in a driver, and copies the run's logs and models to the storage.
 - `client` submits, lists, stops and downloads runs, with the requests in `messages`.
 """

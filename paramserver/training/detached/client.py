@@ -1,4 +1,4 @@
-"""Submits, lists, stops, downloads and deletes stored runs through any shard that has the storage."""
+"""Submits, lists, stops, downloads and deletes stored runs through any server that has the storage."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ MAX_STALE_READS = 10
 @contextlib.asynccontextmanager
 async def connect_stored_runs(
     cluster: ClusterConfig, join: str | None, secret: ClusterSecret
-) -> AsyncIterator[StoredRuns]:
+) -> AsyncIterator[ClusterRuns]:
     """Connect to the cluster at ``join``, or at its ZooKeeper, without becoming a member.
 
     Raises:
@@ -73,37 +73,39 @@ async def connect_stored_runs(
     async with connect_observer(cluster, join, network) as coordinator:
         pool = ConnectionPool(network)
         try:
-            yield StoredRuns(coordinator, pool, cluster)
+            yield ClusterRuns(coordinator, pool, cluster)
         finally:
             await pool.close()
 
 
 class StoredRuns:
-    """A client of the runs in a cluster's storage. It needs no access to the storage itself.
+    """A client of the runs in a storage. It needs no access to the storage itself.
 
-    All methods raise `NotReady` if no shard with storage replies for ``cluster.recovery_timeout``.
+    All methods raise `NotReady` if no server replies for ``cluster.recovery_timeout``.
 
     Args:
-        coordinator: Lists the cluster's members.
-        pool: Connections to them.
+        locate: Returns the addresses that serve the runs now. It is called before the first request and
+            after each failure, possibly by several tasks at once. It bounds its own wait.
+        pool: Connections to those addresses.
         cluster: Supplies the timeouts.
+        place: Names the storage in messages.
     """
 
     def __init__(
-        self, coordinator: Coordinator, pool: ConnectionPool, cluster: ClusterConfig
+        self,
+        locate: Callable[[], Awaitable[Sequence[str]]],
+        pool: ConnectionPool,
+        cluster: ClusterConfig,
+        place: str = "the cluster's storage",
     ) -> None:
-        self.coordinator, self._pool, self._cluster = coordinator, pool, cluster
+        self.place = place
+        self._locate = locate
+        self._pool = pool
+        self._cluster = cluster
         self._address: str | None = None
         self._failed: set[str] = set()
         self._failing_since: float | None = None
         self._has_told_user = False
-
-    async def hosts(self) -> list[str]:
-        """Return the addresses of the shards with storage; empty if the cluster has none."""
-        return [member.address for member in await self._shards()]
-
-    async def _shards(self) -> list[MemberInfo]:
-        return [member for member in await self.coordinator.members.read() if member.storage]
 
     async def submit(
         self,
@@ -272,7 +274,7 @@ class StoredRuns:
 
     def _give_up(self, reason: str) -> NotReady:
         self._failing_since = None
-        return NotReady(f"cannot reach the cluster's storage: {reason}")
+        return NotReady(f"cannot reach {self.place}: {reason}")
 
     async def _request(
         self,
@@ -327,19 +329,46 @@ class StoredRuns:
         remaining = self._cluster.recovery_timeout - waited
         if waited > NOTICE_AFTER and remaining > 0 and not self._has_told_user:
             self._has_told_user = True
-            echo(f"waiting up to {remaining:.0f} s for the cluster's storage: {error}")
+            echo(f"waiting up to {remaining:.0f} s for {self.place}: {error}")
 
     async def _next_host(self) -> str:
+        hosts = await self._locate()
+        if not hosts:
+            raise NotReady("nothing serves it")
+        if self._failed.issuperset(hosts):
+            self._failed.clear()
+        # At random, because the shard that accepts a run is likely to drive it.
+        return random.choice([address for address in hosts if address not in self._failed])
+
+
+class ClusterRuns(StoredRuns):
+    """A client of the runs in a standing cluster's storage, which any shard with storage serves.
+
+    Attributes:
+        coordinator: Lists the cluster's members.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, pool: ConnectionPool, cluster: ClusterConfig
+    ) -> None:
+        super().__init__(self._locate_shards, pool, cluster)
+        self.coordinator = coordinator
+
+    async def hosts(self) -> list[str]:
+        """Return the addresses of the shards with storage; empty if the cluster has none."""
+        return [member.address for member in await self._shards()]
+
+    async def _shards(self) -> list[MemberInfo]:
+        return [member for member in await self.coordinator.members.read() if member.storage]
+
+    async def _locate_shards(self) -> list[str]:
         shards = await self._shards()
         if not (hosts := [shard.address for shard in shards]):
             raise NotReady("no shard has cluster.storage")
         # The wrong one would deny that a run exists, or accept a run that the others never see.
         if len({shard.storage for shard in shards}) > 1:
             raise NotReady("the shards have different storages: `paramserver status` names them")
-        if self._failed.issuperset(hosts):
-            self._failed.clear()
-        # At random, because the shard that accepts a run is likely to drive it.
-        return random.choice([address for address in hosts if address not in self._failed])
+        return hosts
 
 
 def _is_transient(error: ParamserverError) -> bool:

@@ -7,42 +7,23 @@ run that has no driver.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import time
 from collections.abc import Callable, Coroutine
 
 from paramserver.base import POLL_INTERVAL, REJOIN_GRACE, Notifier
 from paramserver.checkpoint import Directory, StorageCalls
 from paramserver.errors import (
-    BlobUnavailable,
     InvalidDocument,
     LockLost,
-    NotReady,
     ParamserverError,
-    TryAgain,
-    UserError,
 )
-from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.context import PeerContext
-from paramserver.training.detached.messages import (
-    DeleteStoredRun,
-    PutInput,
-    ReadCheckpointFile,
-    ReadPart,
-    ReadStates,
-    ReleaseRun,
-    StopStoredRun,
-    StoredStates,
-    SubmitRun,
-)
+from paramserver.training.detached.service import StoredRunService
 from paramserver.training.detached.stored import (
     Claim,
     RunState,
     StoredRun,
     open_runs,
-    recent_states,
-    verify,
 )
 from paramserver.training.driver.ownership import discard, is_member, read_submitted
 
@@ -82,7 +63,10 @@ class DriverHost:
         self._ownerless: dict[tuple[str, int], float] = {}  # by run and tenure: since when
         self._errors: set[str] = set()
         self._changes, self._dirty = Notifier(), True
-        peer.handlers.update(collect_handlers(self))
+        self._service = StoredRunService(
+            storage, peer.config.cluster.recovery_timeout, self._wake, self._is_live
+        )
+        peer.handlers.update(self._service.handlers)
 
     def _wake(self) -> None:
         self._dirty = True
@@ -106,6 +90,7 @@ class DriverHost:
         finally:
             unsubscribe()
             self._calls.close()
+            self._service.close()
 
     async def _scan(self) -> None:
         before, self._ownerless = self._ownerless, {}
@@ -201,85 +186,6 @@ class DriverHost:
         del self._drivers[state.run]
         self._wake()
 
-    def _stored(self, run: str) -> StoredRun:
-        return StoredRun(self._storage, run)
-
-    @handles(PutInput)
-    async def _put_input(self, request: Request[PutInput]) -> Response:
-        run, part = self._stored(request.message.run), request.message.part._replace(tenure=0)
-        content = bytes(request.body)
-        await self._calls.run(verify, part, content, run.name)
-        await self._calls.run(run.write_part, part, content)
-        return _states()
-
-    @handles(SubmitRun)
-    async def _submit(self, request: Request[SubmitRun]) -> Response:
-        message = request.message
-        run, call = self._stored(message.run), self._calls.run
-        if not await call(run.has_inputs, message.submission):
-            state = await call(run.state)
-            if state is not None and state.submission == message.submission and not message.driver:
-                return _states(state)  # a repeated request, for a run that has ended meanwhile
-            raise TryAgain(
-                f"the data of run {run.name} is missing from {self._storage.location}: check that "
-                "all shards share that storage, and submit the run again"
-            )
-        try:
-            state = await call(run.submit, message.submission, message.driver, time.time())
-        except LockLost as error:  # probably to an earlier copy of this request
-            raise NotReady(str(error)) from None
-        self._wake()
-        return _states(state)
-
-    @handles(ReadStates)
-    async def _read_states(self, request: Request[ReadStates]) -> Response:
-        if request.message.run is None:
-            return _states(*await self._calls.run(recent_states, self._storage))
-        return _states(await self._calls.run(self._stored(request.message.run).state))
-
-    @handles(ReadPart)
-    async def _read_part(self, request: Request[ReadPart]) -> Response:
-        run, part = self._stored(request.message.run), request.message.part
-        return Response(StoredStates(), [await self._calls.run(run.read_part, part)])
-
-    @handles(ReadCheckpointFile)
-    async def _read_checkpoint_file(self, request: Request[ReadCheckpointFile]) -> Response:
-        message = request.message
-        directory, key = (
-            self._stored(message.run).checkpoints.directory,
-            f"{message.folder}/{message.name}",
-        )
-        content = await self._calls.run(directory.read, key, message.size, message.offset)
-        if content is None or len(content) != message.size:
-            raise BlobUnavailable(f"{directory.location}/{key} is missing or damaged")
-        return Response(StoredStates(), [content])
-
-    @handles(StopStoredRun)
-    async def _stop(self, request: Request[StopStoredRun]) -> Response:
-        run = self._stored(request.message.run)
-        if (state := await self._calls.run(run.state)) is not None and not state.ended:
-            await self._calls.run(run.request_stop)
-            self._wake()
-        return _states(state)
-
-    @handles(ReleaseRun)
-    async def _release(self, request: Request[ReleaseRun]) -> Response:
-        with contextlib.suppress(LockLost):
-            await self._calls.run(self._stored(request.message.run).release, request.message.tenure)
-        return _states()
-
-    @handles(DeleteStoredRun)
-    async def _delete(self, request: Request[DeleteStoredRun]) -> Response:
-        name, cluster_map = request.message.run, self._peer.view.map
-        is_live = name in cluster_map.runs or cluster_map.queued(name) is not None
-        if is_live and await self._calls.run(self._stored(name).state) is None:  # a script's run
-            raise UserError(f"run {name} has not ended: `paramserver runs stop` ends it")
-        try:
-            await self._calls.run(self._stored(request.message.run).delete)
-        except LockLost as error:
-            raise NotReady(str(error)) from None
-        return _states()
-
-
-def _states(*states: RunState | None) -> Response:
-    return Response(StoredStates([one.model_dump_json() for one in states if one is not None]))
+    def _is_live(self, run: str) -> bool:
+        cluster_map = self._peer.view.map
+        return run in cluster_map.runs or cluster_map.queued(run) is not None

@@ -21,7 +21,7 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import BadCheckpoint, LockLost, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.client import ClusterRuns
 from paramserver.training.detached.host import DriverHost
 from paramserver.training.detached.stored import RunState, StoredRun, open_runs
 from paramserver.training.detached.writer import RunWriter, StoredDriver
@@ -161,7 +161,7 @@ class DetachedCluster:
             train = partial(self._train, peer, result, output, state.tenure, writer.log)
             await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
             return
-        runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
+        runs = ClusterRuns(peer.coordinator, peer.pool, peer.config.cluster)
         await runs.submit(spec.name, {}, {}, peer.me)
         with contextlib.suppress(LockLost):  # without a release, a shard finishes the run
             await self._train(peer, result, output, 0, RunLog(open_log(output)))
@@ -222,7 +222,7 @@ async def run_detached_scenario(
     peer = await cluster.host.running()
     for member in cluster.members:
         member.start()
-    runs = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster)
+    runs = ClusterRuns(peer.coordinator, peer.pool, peer.config.cluster)
     submitter = (
         world.run_driver(None, None) if scenario.attached else runs.submit(spec.name, {}, {})
     )

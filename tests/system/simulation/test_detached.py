@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import NotReady
-from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.client import ClusterRuns
 from paramserver.training.detached.host import MAX_FAILURES
 from paramserver.training.detached.stored import Claim, RunState, open_runs, part_of
 from tests.harness.simulation.cluster import Member
@@ -56,7 +56,7 @@ def test_a_run_goes_on_soon_after_all_peers_restart_under_new_names(
         peer = await cluster.host.running()
         for member in cluster.members:
             member.start()
-        submit = StoredRuns(peer.coordinator, peer.pool, config).submit(spec.name, {}, {})
+        submit = ClusterRuns(peer.coordinator, peer.pool, config).submit(spec.name, {}, {})
         await loop.create_task(submit, context=cluster.host.process.context.copy())
         async with asyncio.timeout(RUN_TIMEOUT):
             saved = await next_checkpoint(None)
@@ -140,7 +140,7 @@ def test_a_client_says_once_that_it_waits_for_the_storage(
         peer = await world.cluster.host.running()
         world.cluster.members[0].start()
         await world.cluster.members[0].running()
-        submit = StoredRuns(peer.coordinator, peer.pool, peer.config.cluster).submit("run", {}, {})
+        submit = ClusterRuns(peer.coordinator, peer.pool, peer.config.cluster).submit("run", {}, {})
         with pytest.raises(NotReady, match="cannot reach the cluster's storage"):
             await loop.create_task(submit, context=world.cluster.host.process.context.copy())
 

@@ -31,9 +31,9 @@ from paramserver.training import (
     CHECKPOINT_PREFIX,
     EVENTS_FILE,
     MANIFEST_FILE,
+    ClusterRuns,
     Plan,
     RunState,
-    StoredRuns,
     already_training,
     connect_stored_runs,
 )
@@ -53,7 +53,7 @@ STATE_INPUT = "optimizer.safetensors"
 
 def _connect(
     recipe: Recipe, join: str | None
-) -> contextlib.AbstractAsyncContextManager[StoredRuns]:
+) -> contextlib.AbstractAsyncContextManager[ClusterRuns]:
     return connect_stored_runs(recipe.cluster, join, read_secret(peer_config(recipe), join))
 
 
@@ -91,7 +91,7 @@ async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]
     cluster, state = plan.task.recipe.cluster, None
     # The run does not depend on the storage, so it does not wait long for it.
     patience = cluster.model_copy(update={"recovery_timeout": cluster.timeout})
-    runs = StoredRuns(peer.coordinator, peer.blob_pool, patience)
+    runs = ClusterRuns(peer.coordinator, peer.blob_pool, patience)
     if plan.pause_timeout is not None and await runs.hosts():
         try:
             state = await _submit(runs, plan, peer.me)
@@ -111,7 +111,7 @@ async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]
                 echo(f"the cluster will continue run {plan.run}: see `paramserver runs`")
 
 
-async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> None:
+async def _check_replaceable(runs: ClusterRuns, run: str, checkpoint: str) -> None:
     """Raise `UserError` if resuming from ``checkpoint`` would lose what the cluster has trained."""
     if (state := await runs.state(run)) is None:
         return
@@ -125,7 +125,7 @@ async def _check_replaceable(runs: StoredRuns, run: str, checkpoint: str) -> Non
 
 
 async def _submit(
-    runs: StoredRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
+    runs: ClusterRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
 ) -> RunState:
     recipe, dataset = plan.task.recipe, plan.task.dataset
     files: dict[str, Callable[[], bytes] | Path] = {
