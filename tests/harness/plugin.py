@@ -88,6 +88,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.register_at_fork(after_in_child=gc.freeze)
     # The tests already use every core, and idle BLAS threads spin. xdist's workers inherit this.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    # So do PyTorch's OpenMP threads, which makes a small model several times slower on busy cores.
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     # Disable kernel autotuning in the processes that the tests start.
     os.environ["PARAMSERVER_DEVICE__TUNE"] = "false"
     # Spread their tiny models over all shards, as large ones are.
@@ -264,7 +266,9 @@ def _format_stacks(interrupted: FrameType | None) -> str:
 
 def _unfinished_tasks() -> list[asyncio.Task[Any]]:
     # `asyncio.all_tasks` covers only one loop; other threads may run their own.
-    return [task for task in gc.get_objects() if isinstance(task, asyncio.Task) and not task.done()]
+    # `isinstance` would ask each object for its `__class__`, which a dead weak proxy refuses.
+    tasks = [one for one in gc.get_objects() if issubclass(type(one), asyncio.Task)]
+    return [task for task in tasks if not task.done()]
 
 
 def _await_chain(coroutine: object) -> list[str]:

@@ -1,10 +1,22 @@
 """These tests import their framework at the top, so the default tier must not collect them."""
 
+import sys
+from collections.abc import Iterator
+
 import pytest
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
     return True if "not integration" in config.option.markexpr else None
+
+
+@pytest.fixture(autouse=True)
+def _forget_runs() -> Iterator[None]:
+    """Keep a run that has failed within a step from refusing the optimizers of later tests."""
+    yield
+    module = sys.modules.get("nodes.frameworks.torch.run")
+    if module is not None:
+        module._contexts.clear()
 
 
 @pytest.fixture
