@@ -1,17 +1,17 @@
-"""Hosts that run OpenSSH's server, on a network that they share only with the driver's machine.
+"""Hosts that run OpenSSH's server, on a network of their own.
 
-Each machine is a `Sandbox`. A host has one unprivileged user, and a ``/home`` and a ``/tmp`` of its
-own. It can read the system's programs, the tests' Python with its packages, and the checkout.
+A test runs its commands either on a `tests.harness.managers.laptop.Laptop`, or on the network's switch.
+There it is root and has the test's files, and the hosts can connect to it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.resources
 import os
 import shlex
 import shutil
 import signal
-import stat
 import subprocess
 import sys
 import tempfile
@@ -22,13 +22,15 @@ from pathlib import Path
 import psutil
 import pytest
 
+from paramserver.peer.launch.managers.ssh.cache import MARKER
+from paramserver.peer.launch.managers.ssh.wheel import PACKAGES, own_wheel
 from tests.harness.machines import add_firewall
+from tests.harness.managers.machine import Machine, execute
 from tests.harness.managers.sandbox import Sandbox, open_sandbox, wait_for
-from tests.harness.process import ROOT, signal_all
-from tests.harness.users import FIRST_UID
+from tests.harness.process import signal_all
 
 TIMEOUT = 60.0
-DRIVER_ADDRESS = "10.79.0.1"
+SWITCH_ADDRESS = "10.79.0.1"
 UNPACKED = (Path(sys.prefix) / "openssh").resolve()
 SERVER_CONFIGURATION = """\
 HostKey /run/host/key
@@ -39,59 +41,28 @@ PidFile /run/host/sshd.pid
 """
 
 
-class Host:
-    """A machine with an SSH server. Its home directory and its host key survive a loss of power.
+class Host(Machine):
+    """A machine with an SSH server, whose host key survives a loss of power.
 
     Attributes:
-        name: What ``ssh`` calls it on the driver's machine. No DNS knows that name.
-        address: Its IP address.
-        user: The name of its user, whose shell is bash.
-        home: The user's home directory as the test sees it. On the host, it is in ``/home``.
         authorized_keys: The file of the keys that may log in.
         public_key: Its host key.
-        sandbox: Its namespaces, in which commands run as root, or None while it has no power.
     """
 
     def __init__(
-        self, number: int, driver: Sandbox, parent: Path, shared: Sequence[Path], only_port_22: bool
+        self, number: int, switch: Sandbox, parent: Path, shared: Sequence[Path], only_port_22: bool
     ) -> None:
-        self.name, self.user = f"host{number}", f"user{number}"
-        self.address = f"10.79.0.{number + 1}"
-        self.sandbox: Sandbox | None = None
-        self._number, self._uid = number, FIRST_UID + number
-        self._driver, self._shared, self._only_port_22 = driver, shared, only_port_22
-        self._power = contextlib.ExitStack()
-        self._directory = parent / self.name
+        super().__init__(f"host{number}", number, switch, parent, [UNPACKED, *shared])
+        self._only_port_22 = only_port_22
         self.authorized_keys = self._directory / "authorized_keys"
-        self.home = self._directory / "home" / self.user
-        self.home.mkdir(mode=0o700, parents=True)
-        os.chown(self.home, self._uid, self._uid)
         self.public_key = _generate_key(self._directory / "key")
         (self._directory / "sshd_config").write_text(SERVER_CONFIGURATION)
-        (self._directory / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {self.name}\n")
-        (self._directory / "passwd").write_text(
-            "root:*:0:0::/root:/bin/false\n"
-            "sshd:*:100:65534::/run/sshd:/bin/false\n"
-            f"{self.user}:*:{self._uid}:{self._uid}::/home/{self.user}:/bin/bash\n"
-        )
 
     def power_on(self) -> None:
         """Boot the host, and wait until its SSH server listens."""
-        assert self.sandbox is None, f"{self.name} is already running"
-        self.sandbox = sandbox = self._power.enter_context(open_sandbox())
-        # The other machines remember the hardware address, so a reboot must keep it.
-        near = f"{self.name} netns {self._driver.init}"
-        far = f"eth0 address 02:00:00:00:00:{self._number:02x} netns {sandbox.init}"
-        subprocess.run(f"ip link add {near} type veth peer name {far}".split(), check=True)
-        self.restore_link()
+        super().power_on()
         if self._only_port_22:
-            add_firewall(sandbox.prefix, "ct state new tcp dport != 22 drop")
-        _execute(
-            sandbox,
-            f"ip addr add {self.address}/24 dev eth0",
-            "ip link set eth0 up",
-            *_mount_commands(self._directory, self._shared),
-        )
+            add_firewall(self.prefix, "ct state new tcp dport != 22 drop")
         pid_file, log = self._directory / "sshd.pid", self._directory / "sshd.log"
         pid_file.unlink(missing_ok=True)
         libraries = os.pathsep.join(map(str, UNPACKED.glob("usr/lib/*-linux-*")))
@@ -100,32 +71,17 @@ class Host:
         for helper in UNPACKED.glob("usr/lib/openssh/sshd-*"):  # since OpenSSH 9.8
             server += ["-o", f"{helper.name.replace('-', '')}Path={helper}"]
         boot = f"hostname {self.name} && exec {shlex.join(server)}"
-        _execute(sandbox, f"unshare --uts sh -c {shlex.quote(boot)}")
+        execute(self.sandbox, f"unshare --uts sh -c {shlex.quote(boot)}")
         wait_for(pid_file.exists, log.read_text, TIMEOUT)
-
-    def power_off(self) -> None:
-        """End all of the host's processes, without a last packet to any other machine."""
-        if self.sandbox is not None:
-            with self._power:
-                self.sandbox = None
-                _execute(self._driver, f"ip link delete {self.name}")
-
-    def cut_link(self) -> None:
-        """Silently drop all packets from and to the host."""
-        _execute(self._driver, f"ip link set {self.name} nomaster")
-
-    def restore_link(self) -> None:
-        """Connect the host to the network."""
-        _execute(self._driver, f"ip link set {self.name} master lan up")
 
     def limit_disk(self, size: int) -> None:
         """Until the next reboot, cover the home directory with an empty disk of ``size`` bytes."""
-        options = f"size={size},mode=700,uid={self._uid},gid={self._uid}"
-        _execute(self.sandbox, f"mount -t tmpfs -o {options} none /home/{self.user}")
+        options = f"size={size},mode=700,uid={self.uid},gid={self.uid}"
+        execute(self.sandbox, f"mount -t tmpfs -o {options} none /home/{self.user}")
 
     def hide_python(self) -> None:
         """Until the next reboot, remove every Python from the user's PATH."""
-        _execute(
+        execute(
             self.sandbox,
             "mkdir /run/programs /run/links",
             "mount --bind /usr/bin /run/programs",
@@ -135,23 +91,23 @@ class Host:
             "mount -t tmpfs none /usr/local/bin",
         )
 
-    def processes(self) -> dict[psutil.Process, list[str]]:
-        """Return the user's live processes with their command lines, except the SSH server's."""
-        found = {}
-        for process, words in (self.sandbox.processes() if self.sandbox else {}).items():
-            with contextlib.suppress(psutil.Error):
-                if process.uids().real == self._uid and not words[0].startswith("sshd"):
-                    found[process] = words
-        return found
+    def prefill_cache(self) -> None:
+        """Unpack paramserver as an earlier run would have, with the bytecode of the checkout.
 
-    def peers(self) -> dict[str, psutil.Process]:
-        """Return the launched peers' processes by name."""
-        return self.sandbox.peers() if self.sandbox else {}
+        That saves each host several seconds of compiling.
+        """
+        wheel = own_wheel()
+        entry = self.home / f".cache/paramserver/ssh/wheel-{wheel.hash}"
+        for package in PACKAGES:
+            shutil.copytree(str(importlib.resources.files(package)), entry / package)
+        metadata = {entry / name: data for name, data in wheel.files.items() if "dist-info" in name}
+        self.write({**metadata, entry / MARKER: "0"})
+        entry.parent.chmod(0o700)
 
 
 @dataclass(frozen=True)
 class SshNetwork:
-    """A `Manager` whose ``sandbox`` is the driver's machine.
+    """A `Manager` whose ``sandbox`` is the switch.
 
     Attributes:
         ssh_directory: What ``ssh`` takes for ``~/.ssh`` there, with ``config``, ``known_hosts`` and
@@ -194,41 +150,44 @@ class SshNetwork:
 
 @contextlib.contextmanager
 def open_ssh(
-    hosts: int = 2, *, only_port_22: bool = False, shared: Sequence[Path] = ()
+    hosts: int = 2, *, only_port_22: bool = False, shared: Sequence[Path] = (), fresh: bool = False
 ) -> Iterator[SshNetwork]:
-    """Yield running hosts with empty home directories. Skips the test without root or OpenSSH.
+    """Yield running hosts. Skips the test without root or OpenSSH.
 
     Args:
         hosts: The number of hosts.
         only_port_22: Whether firewalls drop all connections except those to a host's SSH server.
         shared: Further directories that the hosts see, read-only and at the same paths. Their
             permissions must allow other users to read them.
+        fresh: Whether the home directories are empty; see `Host.prefill_cache`.
     """
     if os.geteuid() != 0:
         pytest.skip("NO NETWORK OF ONE'S OWN: an SSH server with users of its own needs root")
     with contextlib.ExitStack() as stack:
         _find_server()
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="hosts-")))
-        driver = stack.enter_context(open_sandbox())
+        switch = stack.enter_context(open_sandbox())
         # ssh ignores $HOME: it looks the home directory up in /etc/passwd.
         (directory / "passwd").write_text(f"root:*:0:0::{directory}:/bin/sh\n")
-        _execute(
-            driver,
+        execute(
+            switch,
             f"mount --bind {shlex.quote(str(directory))}/passwd /etc/passwd",
             "ip link add lan address 02:00:00:00:00:00 type bridge",
-            f"ip addr add {DRIVER_ADDRESS}/24 dev lan",
+            f"ip addr add {SWITCH_ADDRESS}/24 dev lan",
             "ip link set lan up",
         )
         if only_port_22:
-            add_firewall(driver.prefix, "ct state new drop")
-        machines = [Host(n + 1, driver, directory, shared, only_port_22) for n in range(hosts)]
+            add_firewall(switch.prefix, "ct state new drop")
+        machines = [Host(n + 1, switch, directory, shared, only_port_22) for n in range(hosts)]
         _configure_client(directory / ".ssh", machines)
         for host in machines:
+            if not fresh:
+                host.prefill_cache()
             stack.callback(host.power_off)
             host.power_on()
         names = ",".join(host.name for host in machines)
         options = ("--on", "ssh", "--hosts", names, "--set", f"launch.ssh.python={sys.executable}")
-        yield SshNetwork(driver, machines, directory / ".ssh", options)
+        yield SshNetwork(switch, machines, directory / ".ssh", options)
 
 
 def _find_server() -> str:
@@ -258,36 +217,3 @@ def _configure_client(directory: Path, hosts: Sequence[Host]) -> None:
     (directory / "config").write_text(configuration)
     (directory / "config").chmod(0o600)
     (directory / "known_hosts").write_text(known_hosts)
-
-
-def _mount_commands(directory: Path, shared: Sequence[Path]) -> Iterator[str]:
-    """Yield the commands that give a host its own files, which are in ``directory``.
-
-    Python may be installed below a directory that only root can enter, such as root's home. An empty
-    file system covers each such directory, and what the host needs is mounted back into it.
-    """
-    packages = [path for path in sys.path if path.endswith("site-packages")]
-    needed = (ROOT, UNPACKED, sys.prefix, sys.base_prefix, *packages, *shared)
-    kept = sorted({Path(path).resolve() for path in needed if os.path.isdir(path)})
-    covered = {Path("/tmp"), Path("/dev/shm"), Path(tempfile.gettempdir())}
-    for path in kept:
-        covered.update(one for one in path.parents if not one.stat().st_mode & stat.S_IXOTH)
-    yield "mount -t tmpfs -o mode=755 none /run && mkdir /run/sshd"
-    bind = "mount --bind -o X-mount.mkdir"
-    yield f"{bind} {shlex.quote(str(directory))} /run/host"
-    for index, path in enumerate(kept):
-        yield f"{bind},ro {shlex.quote(str(path))} /run/kept/{index}"
-    yield f"{bind} /run/host/home /home"
-    for path in sorted(covered):
-        yield f"mount -t tmpfs -o X-mount.mkdir none {shlex.quote(str(path))}"
-    for index, path in enumerate(kept):
-        yield f"{bind},ro /run/kept/{index} {shlex.quote(str(path))}"
-    for name in ("passwd", "hosts"):
-        yield f"mount --bind /run/host/{name} /etc/{name}"
-
-
-def _execute(machine: Sandbox | None, *commands: str) -> None:
-    """Run shell commands as root on a machine, and assert that all succeed."""
-    assert machine is not None, "the host has no power"
-    done = machine.run(["sh", "-c", " && ".join(commands)], cwd=Path("/"))
-    assert done.returncode == 0, done.stderr

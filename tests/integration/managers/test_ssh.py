@@ -109,7 +109,9 @@ def behind_firewalls(directory: Path, wheels: Path | None) -> Iterator[tuple[Ssh
         **hold.env,
     }
     profile = "".join(f"export {name}={value}\n" for name, value in variables.items())
-    with open_ssh(only_port_22=True, shared=[directory, wheels or directory]) as network:
+    with open_ssh(
+        only_port_22=True, shared=[directory, wheels or directory], fresh=True
+    ) as network:
         for host in network.hosts:
             (host.home / ".bashrc").write_text(profile)
         yield network, hold
