@@ -14,6 +14,7 @@ Start reading at `peer`.
     watchdog        ends a peer whose coordinator or driver is gone for good
     limits          finds the process's memory limit, and raises its limit on open files
     driver_process  runs the driver of a detached run as a child of a shard
+    daemon/         keeps a run over SSH going on its hosts, and moves its driver if a host is lost
     launch/         starts and supervises the peers of a run, locally or on a cluster manager
 """
 

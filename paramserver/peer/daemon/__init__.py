@@ -1,0 +1,7 @@
+"""The daemons that keep a run over SSH going on its hosts while the user's machine is away.
+
+Each host has one daemon for each run. The run is a detached run (`paramserver.training.detached`),
+whose storage is a private directory on its driver's host.
+
+- `messages` defines what the user's command, the daemons and the driver say to each other.
+"""
