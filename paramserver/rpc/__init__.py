@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     )
     from paramserver.rpc.tcp.arena import ARENA
     from paramserver.rpc.tcp.dial import connect
-    from paramserver.rpc.tcp.gateway import GATEWAY_KIND, Gateway
+    from paramserver.rpc.tcp.gateway import GATEWAY_KIND, Gateway, Routes, relay_connections
     from paramserver.rpc.tcp.liveness import idle_timeout_for
     from paramserver.rpc.tcp.network import CredentialNetwork, TcpNetwork
     from paramserver.rpc.tcp.server import Server

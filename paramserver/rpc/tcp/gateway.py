@@ -21,9 +21,9 @@ import contextlib
 import hmac
 import logging
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
-from paramserver.base import connect_to
+from paramserver.base import cancel_and_wait, connect_to
 from paramserver.config import ClusterSecret, accepted_secrets, is_tunneled, split_address
 from paramserver.rpc.tcp.sockets import tune
 from paramserver.rpc.wire.frames import compute_checksum, serialize
@@ -38,6 +38,8 @@ HEAD_START = 0.25
 """Seconds for which a direct connection is tried alone, before the gateway is tried too."""
 MAX_FORWARDED = 1024
 """Maximum number of connections that a gateway forwards at once."""
+MAX_RELAYED = 256
+"""Maximum number of connections that `relay_connections` passes on at once."""
 CHUNK_SIZE = 256 << 10
 """The bytes that are copied at once. Each direction buffers at most four times as many."""
 STALL_TIMEOUT = 600.0
@@ -89,16 +91,55 @@ class Gateway:
         if (target := await self._locate(address)) is None:
             return
         try:
-            with contextlib.ExitStack() as stack:
-                peer = await connect_to(*split_address(target), timeout=self._timeout)
-                from_peer, to_peer = await _open_streams(peer, stack)
-                from_client, to_client = await _open_streams(client, stack)
-                to_client.write(_CONNECTED)
-                async with asyncio.TaskGroup() as group:
-                    group.create_task(_copy(from_client, to_peer))
-                    group.create_task(_copy(from_peer, to_client))
+            peer = await connect_to(*split_address(target), timeout=self._timeout)
+            await _splice(client, peer, _CONNECTED)
         except* (OSError, EOFError) as errors:
             log.debug("stopped forwarding to %s: %r", address, errors.exceptions[0])
+
+
+@contextlib.asynccontextmanager
+async def relay_connections(
+    listener: socket.socket, connect: Callable[[], Awaitable[socket.socket]]
+) -> AsyncIterator[None]:
+    """Pass each connection of a non-blocking ``listener`` on to a socket that ``connect`` returns.
+
+    This gives a browser, which cannot use a gateway, a fixed address for a server behind one. A
+    connection is closed if ``connect`` raises `OSError`.
+    """
+    slots = asyncio.Semaphore(MAX_RELAYED)
+
+    async def relay(client: socket.socket) -> None:
+        try:
+            with client:
+                await _splice(client, await connect(), b"")
+        except* (OSError, EOFError) as errors:
+            log.debug("stopped relaying: %r", errors.exceptions[0])
+        slots.release()
+
+    async def accept() -> None:
+        async with asyncio.TaskGroup() as group:
+            while True:
+                with contextlib.suppress(ConnectionError):
+                    client, _ = await asyncio.get_running_loop().sock_accept(listener)
+                    await slots.acquire()
+                    group.create_task(relay(client))
+
+    accepting = asyncio.create_task(accept())
+    try:
+        yield
+    finally:
+        await cancel_and_wait(accepting)
+
+
+async def _splice(client: socket.socket, peer: socket.socket, greeting: bytes) -> None:
+    """Send ``greeting`` to the client, and copy bytes both ways until either end closes."""
+    with contextlib.ExitStack() as stack:
+        from_peer, to_peer = await _open_streams(peer, stack)
+        from_client, to_client = await _open_streams(client, stack)
+        to_client.write(greeting)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(_copy(from_client, to_peer))
+            group.create_task(_copy(from_peer, to_client))
 
 
 async def _open_streams(

@@ -9,6 +9,8 @@ from the output of a shell profile. Any request may also be answered with ``fail
     request   answers
     describe  described
     probe     probed
+    reach     reached
+    daemon    ``listening``, and ``exited`` when the daemon has
     prepare   any number of ``progress`` and ``missing``, and then ``prepared``
     archive   none; the driver sends it in reply to ``missing``
     start     any number of ``output``, and then ``exited``
@@ -42,19 +44,36 @@ import venv
 import zipfile
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
 from paramserver.peer.launch.managers.ssh.cache import Cache
+from paramserver.peer.launch.managers.ssh.daemonize import (
+    LOG_FILE,
+    daemon_directory,
+    kills_at_logout,
+    start_daemon,
+    watch_daemon,
+)
+from paramserver.peer.launch.managers.ssh.probes import (
+    PROBE_TIMEOUT,
+    finds_token,
+    offer_token,
+    own_addresses,
+)
 from paramserver_kernels.operating_system import allowed_cores, find_gpus, kill_group, kill_marked
 
 PREFIX = "paramserver-agent "
 HEARTBEAT_INTERVAL = 1.0
-PROBE_TIMEOUT = 1.5
-"""Seconds to wait for a TCP connection, which allow for one lost packet."""
 STOP_TIMEOUT = 3.0
 """Seconds within which a peer should exit after its lifeline closes."""
+MAX_PROBES = 64
+"""The most connections to other hosts that are tried at once."""
+MAX_OUTPUT = 2000
+"""The most characters that are reported from the output of a daemon that has failed."""
 MARK_VARIABLE = "_PARAMSERVER_AGENT"
 """Marks an agent's descendants, so that it also finds those that have left their process group."""
 MAX_QUOTED = 300
@@ -78,6 +97,7 @@ class Agent:
         self._variables = {**os.environ, MARK_VARIABLE: self._mark}
         self._archives: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._resources = contextlib.ExitStack()  # held until the process exits
+        self._cache_locks: list[int] = []  # which a daemon inherits
         self._processes: set[subprocess.Popen[bytes]] = set()
         self._lifelines: dict[str, IO[bytes]] = {}
         self._sending = threading.Lock()
@@ -110,6 +130,8 @@ class Agent:
         handlers: dict[str, Callable[..., None]] = {
             "describe": self._describe,
             "probe": self._probe,
+            "reach": self._reach,
+            "daemon": self._run_daemon,
             "prepare": self._prepare,
             "archive": lambda content: self._archives.put(content),
             "start": self._run_peer,
@@ -122,15 +144,40 @@ class Agent:
                 reason = f"its disk is full: free some space for {_cache_directory()}"
             self._send("failed", reason=reason)
 
-    def _describe(self) -> None:
+    def _describe(self, token: str | None) -> None:
+        """Describe this host. With a ``token``, also listen for the probes of the other hosts."""
         variable, gpus = find_gpus()
+        addresses = own_addresses()
         self._send(
             "described",
             cores=len(allowed_cores()),
             gpu_variable=variable,
             gpus=gpus or [],
             client=os.environ.get("SSH_CONNECTION", "").partition(" ")[0],
+            addresses=addresses,
+            listening=offer_token(addresses, token) if token else [],
+            kills_at_logout=kills_at_logout(),
         )
+
+    def _reach(self, targets: list[tuple[str, int, str]]) -> None:
+        """Report the ``targets`` at which this host finds the expected token; see `finds_token`."""
+        with ThreadPoolExecutor(MAX_PROBES) as threads:
+            found = threads.map(lambda target: finds_token(*target), targets)
+        self._send("reached", targets=list(compress(targets, found)))
+
+    def _run_daemon(self, run: str, host: str, job: str, outlives: bool) -> None:
+        """Start a run's daemon unless it is running, and report its port and its exit."""
+        directory = daemon_directory(run, host)
+        variables = dict(self._variables)
+        if outlives:
+            del variables[MARK_VARIABLE]
+        command = [self._python, "-P", "-m", "paramserver.peer.daemon"]
+        process = start_daemon(directory, command, variables, job, self._cache_locks)
+        for port in watch_daemon(directory):
+            self._send("listening", port=port)
+        code = process.wait() if process is not None else 0
+        output = (directory / LOG_FILE).read_text(errors="replace") if code > 0 else ""
+        self._send("exited", code=code, output=output[-MAX_OUTPUT:])
 
     def _probe(self, host: str, port: int) -> None:
         """Connect to the driver, and offer it a port with which to try the opposite direction."""
@@ -166,6 +213,7 @@ class Agent:
         """
         cache = Cache(_cache_directory(), cache_size)
         self._resources.callback(cache.close)
+        self._cache_locks = cache.locks
         installed = {}
         try:
             unpacked = cache.use(f"wheel-{wheel}", lambda into, _: self._fetch("paramserver", into))

@@ -27,12 +27,16 @@ class Cache:
     """An SSH host's cache of installed software, with one subdirectory of ``root`` per entry.
 
     Entries that are not in use are deleted when the cache exceeds ``limit`` bytes.
+
+    Attributes:
+        locks: The descriptors that keep the used entries. A process that inherits them does so too.
     """
 
     def __init__(self, root: Path, limit: int) -> None:
         self._root = root
         self._limit = limit
         self._held = contextlib.ExitStack()
+        self.locks: list[int] = []
 
     def use(self, name: str, build: Callable[[Path, int], None]) -> Path:
         """Return the directory of a cache entry, building it first if it is missing.
@@ -50,7 +54,9 @@ class Cache:
         """
         self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
         entry = self._root / name
-        fcntl.flock(self._held.enter_context(entry.with_suffix(".use").open("a+")), fcntl.LOCK_SH)
+        in_use = self._held.enter_context(entry.with_suffix(".use").open("a+"))
+        fcntl.flock(in_use, fcntl.LOCK_SH)
+        self.locks.append(in_use.fileno())
         with entry.with_suffix(".build").open("a+") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if _read_marker(entry) is None:

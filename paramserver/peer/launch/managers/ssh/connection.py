@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from paramserver.base import PauseAwareClock, format_bytes
@@ -28,7 +28,7 @@ from paramserver.config import SshConfig
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.children import KILL_TIMEOUT, POLL_INTERVAL
 from paramserver.peer.launch.launcher import LOCALHOST, Packages
-from paramserver.peer.launch.managers.ssh import agent, cache
+from paramserver.peer.launch.managers.ssh import agent, cache, daemonize, probes
 from paramserver.peer.launch.managers.ssh.failures import last_line, login_error
 from paramserver.peer.launch.managers.ssh.wheel import own_wheel, pack, package_files
 from paramserver_kernels import operating_system
@@ -94,7 +94,7 @@ printf '\\n%s\\n' {shlex.quote(error)} >&2; exit 3
 
 @contextlib.contextmanager
 def log_in(
-    host: str, config: SshConfig, timeout: float, stop: threading.Event, forward: str | None = None
+    host: str, config: SshConfig, timeout: float, stop: threading.Event, forward: Sequence[str] = ()
 ) -> Iterator[AgentConnection]:
     """Start the agent on a host, and yield the connection. On exit, the agent ends its processes.
 
@@ -103,7 +103,7 @@ def log_in(
         config: The settings.
         timeout: The seconds of silence after which both sides give up the connection.
         stop: Another thread may set this to make the connection's methods raise `TryAgain`.
-        forward: The value for ``ssh -R``, if any.
+        forward: The options with which ``ssh`` forwards a port, if any.
 
     Raises:
         TryAgain: The host does not answer.
@@ -114,7 +114,7 @@ def log_in(
     if host != LOCALHOST:
         # The count ends an ssh that has lost both its driver and its link.
         options = [*SSH_OPTIONS, f"ServerAliveCountMax={int(timeout / 5) + 1}"]
-        own = ["-T", "-x", *(f"-o{one}" for one in options), *(["-R", forward] if forward else [])]
+        own = ["-T", "-x", *(f"-o{one}" for one in options), *forward]
         command = ["ssh", *config.options, *own, "--", host, "sh"]  # an option's first value counts
     try:
         pipe = subprocess.PIPE
@@ -164,7 +164,7 @@ class AgentConnection:
         """Send the agent's source code to the host, and wait until the agent runs; see `log_in`."""
         self._unsent += login_script(python).encode()
         self.wait_for("loading")
-        names = [module.__name__ for module in (operating_system, cache, agent)]
+        names = [module.__name__ for module in (operating_system, daemonize, probes, cache, agent)]
         files = own_wheel().files
         modules = {name: files[name.replace(".", "/") + ".py"].decode() for name in names}
         self.send("load", modules=modules, timeout=timeout)
@@ -294,7 +294,7 @@ class AgentConnection:
                 self.send("probe", host=address, port=server.getsockname()[1])
                 listener = self.wait_for("probed")["listener"]
             if listener is not None:
-                socket.create_connection(tuple(listener), agent.PROBE_TIMEOUT).close()
+                socket.create_connection(tuple(listener), probes.PROBE_TIMEOUT).close()
         except OSError:
             return False
         return listener is not None

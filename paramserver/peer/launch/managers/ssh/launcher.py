@@ -149,7 +149,7 @@ class _Host:
         for _ in range(TUNNEL_ATTEMPTS):
             port = secrets.choice(TUNNEL_PORTS)
             entrance = f"{LOOPBACK}:{port}"
-            forward = f"{entrance}:{bootstrap.join}"
+            forward = ["-R", f"{entrance}:{bootstrap.join}"]
             with log_in(name, config, plan.timeout, self._stop, forward) as connection:
                 # ExitOnForwardFailure would also apply to the forwardings in the user's configuration.
                 if f"forwarding failed for listen port {port}" not in connection.errors:

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
+from collections.abc import Iterable, Sized
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import chain
 
 from paramserver.base import echo, join_first, pluralize
 from paramserver.config import SshConfig
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.launcher import LOCALHOST, Packages
-from paramserver.peer.launch.managers.ssh.connection import LOGIN_TIMEOUT, AgentConnection, log_in
+from paramserver.peer.launch.managers.local import LOOPBACK
+from paramserver.peer.launch.managers.ssh.connection import (
+    LOGIN_TIMEOUT,
+    AgentConnection,
+    Message,
+    log_in,
+)
 from paramserver.peer.launch.managers.ssh.requirements import (
     essential_packages,
     missing_requirements,
@@ -30,6 +39,7 @@ class SurveyedHost:
         gpu_variable: The environment variable that selects among its GPUs.
         gpus: The values of that variable, one for each GPU.
         driver: The address at which it reaches this machine; None if it needs a tunnel.
+        address: Its address that all other remote hosts reach; None if it accepts no connections.
     """
 
     name: str
@@ -38,6 +48,42 @@ class SurveyedHost:
     gpu_variable: str = ""
     gpus: tuple[str, ...] = ()
     driver: str | None = None
+    address: str | None = None
+
+
+class _CrossCheck:
+    """Lets the logins of a survey, each on its own thread, test their hosts against each other."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._tokens = {name: secrets.token_hex(8) for name in names if name != LOCALHOST}
+        self._targets: dict[str, list[list[object]]] = {}
+        self._reached: dict[str, list[list[object]] | None] = {}
+
+    def token(self, name: str) -> str | None:
+        """Return the token that a host must offer, or None if nobody would look for it."""
+        return self._tokens.get(name) if len(self._tokens) > 1 else None
+
+    def run(self, name: str, connection: AgentConnection, described: Message) -> str | None:
+        """Probe the other hosts, and return this one's first address that all of them reach."""
+        own = [[*one, self._tokens[name]] for one in described["listening"]]
+        self._targets[name] = own
+        self._wait_for_all(self._targets, connection)
+        connection.send("reach", targets=[*chain.from_iterable(self._targets.values())])
+        self._reached[name] = connection.wait_for("reached")["targets"]
+        self._wait_for_all(self._reached, connection)
+        reports = [report for report in self._reached.values() if report is not None]
+        return next((str(one[0]) for one in own if all(one in report for report in reports)), None)
+
+    def finish(self, name: str) -> None:
+        """Let the others go on without a host whose login has ended."""
+        if name in self._tokens:
+            self._targets.setdefault(name, [])
+            self._reached.setdefault(name, None)
+
+    def _wait_for_all(self, reports: Sized, connection: AgentConnection) -> None:
+        # Every other login has its own time limit, and calls `finish` however it ends.
+        while len(reports) < len(self._tokens):
+            connection.receive()
 
 
 def survey_hosts(
@@ -61,9 +107,14 @@ def survey_hosts(
     stop = threading.Event()
     own_wheel()  # before the threads, which would each read it
 
+    check = _CrossCheck(names)
+
     def survey(name: str) -> SurveyedHost:
-        with log_in(name, config, LOGIN_TIMEOUT, stop) as connection:
-            return _survey(name, connection, config, packages, advertise)
+        try:
+            with log_in(name, config, LOGIN_TIMEOUT, stop) as connection:
+                return _survey(name, connection, config, packages, advertise, check)
+        finally:
+            check.finish(name)
 
     with ThreadPoolExecutor(len(names), "ssh") as threads:
         try:
@@ -115,27 +166,51 @@ def prepare_host(
     ]
 
 
+def describe_host(name: str, described: Message) -> SurveyedHost:
+    """Convert an agent's reply to ``describe``. The host's address has not been tested."""
+    address = next(iter(described["addresses"]), LOOPBACK)
+    return SurveyedHost(
+        name,
+        is_ready=True,
+        cores=described["cores"],
+        gpu_variable=described["gpu_variable"],
+        gpus=tuple(described["gpus"]),
+        address=None if name == LOCALHOST else address,
+    )
+
+
 def _survey(
     name: str,
     connection: AgentConnection,
     config: SshConfig,
     packages: Packages,
     advertise: str | None,
+    check: _CrossCheck,
 ) -> SurveyedHost:
     if connection.noise:
         echo(f"{name}: ignoring the output of its shell profile ({connection.noise[:60]})")
     if differences := prepare_host(name, connection, config, packages):
         echo(f"warning: {name} has {join_first(differences)}")
-    connection.send("describe")
+    token = check.token(name)
+    connection.send("describe", token=token)
     described = connection.wait_for("described")
+    host = describe_host(name, described)
+    resources = f"{pluralize(host.cores, 'core')} and {pluralize(len(host.gpus), 'GPU')}"
+    echo(f"{name}: ready, with {resources}")
+    if name == LOCALHOST:
+        return host
+    if described["kills_at_logout"]:
+        echo(
+            f"warning: {name} trains only while this machine is logged in there: set "
+            "KillUserProcesses=no in its /etc/systemd/logind.conf"
+        )
+    if token is not None:
+        host = replace(host, address=check.run(name, connection, described))
     driver = advertise or described["client"]
-    if name == LOCALHOST or not driver:
+    if not driver:
         is_direct = False
     elif config.tunnel is None:
         is_direct = connection.is_direct(driver, advertised=advertise is not None)
     else:
         is_direct = not config.tunnel
-    cores, gpus = described["cores"], tuple(described["gpus"])
-    echo(f"{name}: ready, with {pluralize(cores, 'core')} and {pluralize(len(gpus), 'GPU')}")
-    variable = described["gpu_variable"]
-    return SurveyedHost(name, True, cores, variable, gpus, driver if is_direct else None)
+    return replace(host, driver=driver if is_direct else None)
