@@ -6,9 +6,7 @@ from paramserver.cli import Command, Group, add_version_option, run_app
 
 RUNS = {
     "list": Command("nodes.cli.runs.listing:list_runs", "List local runs, or those of a cluster."),
-    "attach": Command(
-        "nodes.cli.runs.files:attach", "Follow a detached run; pick up a paused one."
-    ),
+    "attach": Command("nodes.cli.runs.files:attach", "Follow a detached run, and download it."),
     "logs": Command("nodes.cli.runs.files:logs", "Print the output of a detached run."),
     "checkpoint": Command("nodes.cli.runs.control:checkpoint", "Save a checkpoint now."),
     "set": Command("nodes.cli.runs.control:set_value", "Change a setting of a run in progress."),

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
         Reservation,
         private_cache,
     )
+    from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun
+    from nodes.run.detached.output import DriverOutput
     from nodes.run.joined import existing_cluster
     from nodes.run.launched import LaunchedPeers, driver_config, new_cluster
     from nodes.run.locations import (

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     )
     from paramserver.training.detached.writer import (
         LOG_FILE,
+        PROGRESS_FILE,
         RunWriter,
         StoredDriver,
         adopt_checkpoint,

@@ -131,11 +131,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             self._write_recipe(given)
         if self._remote is not None:
             self._remote.link_saved_data(getattr(recipe.data, key) for key in SOURCE_KEYS)
-        if feed is not None:  # only this machine may see the files, so no other driver takes over
+        if feed is not None:
             plan.task.block_files = feed.blobs
             plan = replace(plan, feed=feed)
-        elif self._launched is None:
-            plan = replace(plan, pause_timeout=recipe.cluster.pause_timeout)
         self._commit(plan, recipe.checkpoint)
         if feed is not None and self._checkpoint is None:
             feed.begin()
@@ -318,7 +316,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
-        from nodes.builtin.driver.detached.submitting import standing_by  # slow to import
         from nodes.run import LaunchedPeers, existing_cluster, new_cluster
         from paramserver.training import Driver
 
@@ -329,7 +326,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 async with peers.running(self.result):
                     await self._drive(Driver, plan, recipe, peer, stream, peers)
         else:
-            async with existing_cluster(recipe, self._join, page) as peer, standing_by(peer, plan):
+            async with existing_cluster(recipe, self._join, page) as peer:
                 await self._drive(Driver, plan, recipe, peer, stream)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:

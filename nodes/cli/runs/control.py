@@ -138,10 +138,8 @@ async def _wait_for_stop(runs: ClusterRuns, run: str, found: Found) -> Found:
     does not read stop requests from the storage, so the caller must stop it directly.
     """
     said = None
-    while (state := found.state) and not state.ended and not (state.attached and found.driven):
-        if state.attached:
-            notice = f"stopping run {run}: waiting for a driver"
-        elif state.needs_driver:
+    while (state := found.state) and not state.ended:
+        if state.needs_driver:
             notice = f"stopping run {run}: waiting for a shard to start its driver"
         else:
             notice = f"stopping run {run}; it stops even if you interrupt this command"

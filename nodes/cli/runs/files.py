@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
-import shlex
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from nodes.builtin import Recipe, belongs_to, check_directory, download_run, read_result
+from nodes.builtin import check_directory, download_run, read_result
 from nodes.cli import options
 from nodes.cli.runs.selection import RUN_HELP, Run, call, find, parse_run, resolve_run, stored_row
-from nodes.cli.train import Foreground, foreground
+from nodes.cli.train import foreground
 from nodes.run import CheckpointConfig, parse_path, upload_run
-from paramserver.base import POLL_INTERVAL, echo, escape_controls, new_identity, run_loop
+from paramserver.base import POLL_INTERVAL, echo, escape_controls, run_loop
 from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
-from paramserver.cli import ClusterOptions, ClusterTarget, Json, confirm_deletion, print_result
-from paramserver.config import PeerConfig, RunSpec, ScriptRunSpec, TableRunSpec, parse_strict
+from paramserver.cli import ClusterOptions, Json, confirm_deletion, print_result
+from paramserver.config import ScriptRunSpec
 from paramserver.errors import UserError
-from paramserver.monitor import ProgressMode, RunPage
-from paramserver.peer import Peer
-from paramserver.training import LOG_FILE, ClusterRuns, Result, RunState, withdraw
+from paramserver.monitor import ProgressMode
+from paramserver.training import LOG_FILE, ClusterRuns, Result, RunState
 from paramserver.training.detached.messages import Part
 
 Directory = Annotated[
@@ -58,7 +55,7 @@ def logs(
 
 async def _require_stored(runs: ClusterRuns, run: str) -> None:
     state = (await find(runs, run)).state
-    if state is None or state.attached:
+    if state is None:
         raise UserError(
             f"run {run} is not detached: its files are on the machine that submitted it"
         )
@@ -231,69 +228,16 @@ def attach(
     name, directory, target = resolve_run(run, cluster)
     directory = output or directory
 
-    async def follow(runs: ClusterRuns) -> RunState | RunSpec:
-        state, _, spec, driven = await find(runs, name)
-        stored = state is not None and not (state.ended and spec is not None and not spec.tenure)
-        if driven and (state is None or state.attached or not stored):
-            raise UserError(f"run {name} already has a driver: it is attached to another process")
-        if spec is not None and not stored:
-            return spec
+    async def follow(runs: ClusterRuns) -> RunState:
+        await _require_stored(runs, name)
         check_directory(directory, name)  # now, not after hours of training
         await _show_logs(runs, name, echo, follow=True)
         return await download_run(runs, name, directory)
 
     result = Result(name, "")
-    with foreground(result, json_=json_, progress=progress) as command:
+    with foreground(result, json_=json_, progress=progress):
         found = call(target, follow)
-        if isinstance(found, RunSpec):
-            _pick_up(command, result, found, target, directory)
-            return
         ended = read_result(found, directory)
         for field in fields(result):
             setattr(result, field.name, getattr(ended, field.name))
         result.raise_if_failed()
-
-
-def _pick_up(
-    command: Foreground, result: Result, spec: RunSpec, target: ClusterTarget, directory: Path
-) -> None:
-    """Continue a run that paused when its driver died, with this process as its new driver."""
-    from nodes.builtin import Dataset, SuccessorSession
-    from nodes.errors import DataError
-
-    if not isinstance(spec, TableRunSpec) or spec.pause_timeout is None:
-        raise UserError(f"run {spec.name} cannot be picked up: resume it from its last checkpoint")
-    if not belongs_to(directory, spec.name):
-        raise UserError(
-            f"{directory} is not the directory of the paused run {spec.name}: attach on the machine "
-            "that submitted it, and name its directory with --output"
-        )
-    recipe = parse_strict(Recipe, spec.recipe)
-
-    @contextlib.asynccontextmanager
-    async def connect(_: object, page: RunPage) -> AsyncIterator[Peer]:
-        cluster = target.cluster.model_copy(update={"port": 0})
-        me = new_identity(None, "driver")
-        peer = Peer(
-            PeerConfig(cluster=cluster), me, target.secret, join=target.join, candidate=False
-        )
-        async with peer.running(), page.attach(peer):
-            await peer.maps.wait_for_newer(0, cluster.timeout)
-            try:
-                yield peer
-            finally:
-                if session.started:  # otherwise it stays paused
-                    await withdraw(peer, spec.name, spec.tenure + 1)
-
-    def prepare() -> None:
-        try:
-            dataset = Dataset.open(spec.data_fingerprint, name=recipe.name)
-        except DataError:
-            raise UserError(
-                f"the prepared data of run {spec.name} is not in this machine's cache: "
-                f"resume it with `paramserver train --resume {shlex.quote(str(directory))}`"
-            ) from None
-        session.take_over(recipe, dataset, spec.tenure + 1)
-
-    session = SuccessorSession(result, directory, connect)
-    command.run(session, prepare, linger=0.0)

@@ -172,7 +172,7 @@ async def read_rows(runs: ClusterRuns) -> list[dict[str, object]]:
     """Describe a cluster's runs: the detached ones, the oldest first, and then the attached ones."""
     states = await runs.states() if await runs.hosts() else []
     rows = {state.run: stored_row(state) for state in states}
-    detached = {state.run for state in states if not state.attached and not state.ended}
+    detached = {state.run for state in states if not state.ended}
     members = {member.id for member in await runs.coordinator.members.read()}
     for name in await runs.coordinator.records.config_documents():
         if is_name(name) and name not in detached:
@@ -186,16 +186,14 @@ def stored_row(state: RunState) -> dict[str, object]:
     """Describe a stored run, with the keys of ``paramserver runs list --json``."""
     keys = ("run", "status", "waits_for", "error", "submitted", "epochs", "steps", "loss")
     row = {key: getattr(state, key) for key in keys}
-    return {**row, "detached": not state.attached, "driver": None if state.ended else state.host}
+    return {**row, "detached": True, "driver": None if state.ended else state.host}
 
 
 def _attached_row(spec: RunSpec, *, alive: bool) -> dict[str, object]:
-    paused = not alive and spec.pause_timeout is not None
-    waits_for = f"a driver, for up to {spec.pause_timeout or spec.recovery_timeout:g} s in all"
     return {
         "run": spec.name,
-        "status": "paused" if paused else "running",
-        "waits_for": None if alive else waits_for,
+        "status": "running",
+        "waits_for": None if alive else f"its driver, for up to {spec.recovery_timeout:g} s",
         **dict.fromkeys(("error", "submitted", "epochs", "steps", "loss")),
         "detached": False,
         "driver": spec.driver[0] if alive and spec.driver else None,

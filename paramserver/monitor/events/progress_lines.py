@@ -54,10 +54,17 @@ class ProgressLines(ProgressDisplay):
     Args:
         write: Called with each line.
         clock: Returns monotonic seconds.
+        write_status: Called instead of ``write`` with the lines that a progress bar would not print.
     """
 
-    def __init__(self, write: Callable[[str], None] = echo, clock: Clock = time.monotonic) -> None:
+    def __init__(
+        self,
+        write: Callable[[str], None] = echo,
+        clock: Clock = time.monotonic,
+        write_status: Callable[[str], None] | None = None,
+    ) -> None:
         self._output = write
+        self._status_output = write_status or write
         self._clock = clock
         self._written_at = clock()
         self._lines = EventLines(self._write, clock=clock)
@@ -69,18 +76,22 @@ class ProgressLines(ProgressDisplay):
         if run is not None and is_training(run) and run["steps"]:
             if len(run["workers"]) > self._peak_workers:
                 self._peak_workers = len(run["workers"])
-                self._write(f"training on {format_workers(run)}")
+                self._write_status(f"training on {format_workers(run)}")
             self._lines(event)
             if self._clock() - self._written_at >= STATUS_INTERVAL:
-                self._write(_status_line(run))
+                self._write_status(_status_line(run))
             return
         self._lines(event)
         if event["kind"] == "phase" and event["phase"] in ("initialize", "evaluate"):
-            self._write(event["message"])
+            self._write_status(event["message"])
 
     def _write(self, line: str) -> None:
         self._written_at = self._clock()
         self._output(line)
+
+    def _write_status(self, line: str) -> None:
+        self._written_at = self._clock()
+        self._status_output(line)
 
 
 def with_row_progress(

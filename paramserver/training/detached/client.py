@@ -36,7 +36,6 @@ from paramserver.training.detached.messages import (
     ReadCheckpointFile,
     ReadPart,
     ReadStates,
-    ReleaseRun,
     StopStoredRun,
     StoredStates,
     SubmitRun,
@@ -112,7 +111,6 @@ class StoredRuns:
         run: str,
         recipe: dict[str, Any],
         files: Mapping[str, Callable[[], bytes] | Path],
-        driver: tuple[str, int] | None = None,
         on_file: Callable[[], None] = lambda: None,
     ) -> RunState:
         """Upload a run's inputs, and hand the run to the cluster.
@@ -122,8 +120,6 @@ class StoredRuns:
             recipe: What to train.
             files: The input files by name. Each is a path, or a blocking function that returns its
                 content.
-            driver: The peer that drives the run for as long as that peer is in the cluster. If None,
-                the cluster starts a driver now.
             on_file: Called after each file.
 
         Raises:
@@ -149,20 +145,13 @@ class StoredRuns:
         document = Submission(recipe=recipe, files=uploaded).model_dump_json().encode()
         if len(document) > MAX_PART_BYTES:
             raise UserError(f"run {run} has too much data to hand to the cluster")
-        (state,) = await self._request(SubmitRun(run, await self._put(run, document), driver))
+        (state,) = await self._request(SubmitRun(run, await self._put(run, document)))
         return state
 
     async def _put(self, run: str, content: bytes) -> Part:
         part = part_of(content, 0)
         await self._request(PutInput(run, part), [content])
         return part
-
-    async def release(self, state: RunState) -> None:
-        """Delete a run's files from the storage after the process that submitted it has finished it.
-
-        Nothing is deleted if a shard has started another driver for the run in the meantime.
-        """
-        await self._request(ReleaseRun(state.run, state.tenure))
 
     async def states(self) -> list[RunState]:
         """Return the states of the open and of the most recent runs, the oldest first."""

@@ -135,11 +135,10 @@ class DriverHost:
         since = self._ownerless[run.name, tenure] = ownerless.get((run.name, tenure), now)
         # An owner whose session has expired may be about to register again. A shard needs no longer
         # for that with a longer session timeout, which would only delay a restarted cluster twice.
-        cluster = peer.config.cluster
-        grace = cluster.timeout if claim.attached else cluster.session_timeout
-        if claim.owner is not None and not claim.attached:
+        grace = peer.config.cluster.session_timeout
+        if claim.owner is not None:
             grace = min(grace, REJOIN_GRACE)
-        # A tenure without an owner and a state: a shard is releasing or deleting the run right now.
+        # A tenure without an owner and a state: a shard is submitting or deleting the run right now.
         if not mine and (claim.owner is not None or state.tenure < tenure) and now - since < grace:
             return None
         own = coordinator.members.own_info
@@ -154,9 +153,7 @@ class DriverHost:
         me, call = self._peer.me, self._calls.run
         state = await call(run.claim, tenure, Claim(owner=me))
         if state is not None and not state.ended:
-            state = state.updated(
-                host=me.name, attached=False, needs_driver=False, waits_for="its driver to start"
-            )
+            state = state.updated(host=me.name, needs_driver=False, waits_for="its driver to start")
             if run.name in self._exits:
                 error = self._exits.pop(run.name) or state.error
                 state = state.updated(failures=state.failures + 1, error=error)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
+from typing import Annotated, ClassVar, NamedTuple
 
 from pydantic import Field
 
@@ -52,13 +52,10 @@ class SubmitRun(RequestMessage[StoredStates]):
     Attributes:
         run: The run's name.
         submission: The stored `Part` that contains the run's `Submission`.
-        driver: The peer that drives the run for as long as that peer is in the cluster. If None, the
-            cluster starts a driver now.
     """
 
     run: RunName
     submission: Part
-    driver: tuple[str, int] | None
 
 
 @message(5203)
@@ -101,14 +98,14 @@ class StopStoredRun(RequestMessage[StoredStates]):
 
 
 @message(5207)
-class ReleaseRun(RequestMessage[StoredStates]):
-    """Delete a run's files from the storage after the process that submitted it has finished it.
+class ReadTail(RequestMessage[StoredStates]):
+    """Like `ReadPart`, but from ``offset`` on, and without waiting behind the transfer of a model."""
 
-    The request has no effect if a shard has taken the run over in a later tenure than ``tenure``.
-    """
+    control: ClassVar[bool] = True
 
     run: RunName
-    tenure: Tenure
+    part: Part
+    offset: Count
 
 
 @message(5208)

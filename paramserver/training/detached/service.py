@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable
 
@@ -21,7 +20,7 @@ from paramserver.training.detached.messages import (
     ReadCheckpointFile,
     ReadPart,
     ReadStates,
-    ReleaseRun,
+    ReadTail,
     StopStoredRun,
     StoredStates,
     SubmitRun,
@@ -83,14 +82,14 @@ class StoredRunService:
         call = self._calls.run
         if not await call(run.has_inputs, message.submission):
             state = await call(run.state)
-            if state is not None and state.submission == message.submission and not message.driver:
+            if state is not None and state.submission == message.submission:
                 return _states(state)  # a repeated request, for a run that has ended meanwhile
             raise TryAgain(
                 f"the data of run {run.name} is missing from {self._storage.location}: check that "
                 "all shards share that storage, and submit the run again"
             )
         try:
-            state = await call(run.submit, message.submission, message.driver, time.time())
+            state = await call(run.submit, message.submission, time.time())
         except LockLost as error:  # probably to an earlier copy of this request
             raise NotReady(str(error)) from None
         self._on_change()
@@ -107,6 +106,12 @@ class StoredRunService:
         run = self._stored(request.message.run)
         part = request.message.part
         return Response(StoredStates(), [await self._calls.run(run.read_part, part)])
+
+    @handles(ReadTail)
+    async def _read_tail(self, request: Request[ReadTail]) -> Response:
+        message = request.message
+        content = await self._calls.run(self._stored(message.run).read_part, message.part)
+        return Response(StoredStates(), [content[message.offset :]])
 
     @handles(ReadCheckpointFile)
     async def _read_checkpoint_file(self, request: Request[ReadCheckpointFile]) -> Response:
@@ -125,12 +130,6 @@ class StoredRunService:
             await self._calls.run(run.request_stop)
             self._on_change()
         return _states(state)
-
-    @handles(ReleaseRun)
-    async def _release(self, request: Request[ReleaseRun]) -> Response:
-        with contextlib.suppress(LockLost):
-            await self._calls.run(self._stored(request.message.run).release, request.message.tenure)
-        return _states()
 
     @handles(DeleteStoredRun)
     async def _delete(self, request: Request[DeleteStoredRun]) -> Response:

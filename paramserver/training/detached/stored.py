@@ -104,13 +104,9 @@ class Submission(Index):
 
 
 class Claim(FrozenModel):
-    """The owner of a tenure.
-
-    The owner is the shard whose child process drives the run or, if ``attached``, the run's submitter.
-    """
+    """The owner of a tenure, which is the peer whose child process drives the run."""
 
     owner: tuple[str, int] | None
-    attached: bool = False
 
 
 class RunState(FrozenModel):
@@ -125,8 +121,6 @@ class RunState(FrozenModel):
         index: The stored `Part` that contains the `Index` of the run's directory, once the directory
             has files.
         host: The peer that drives it.
-        attached: True while the process that submitted the run still drives it. That process writes no
-            output files to the storage.
         status: "running" until the run has ended, and then the status of its result.
         waits_for: What it waits for, if it is not training.
         needs_driver: True from its submission, or from when a driver gave up, until a shard claims it.
@@ -147,7 +141,6 @@ class RunState(FrozenModel):
     submission: Part
     index: Part | None = None
     host: Text | None = None
-    attached: bool = False
     status: Literal["running", "done", "stopped", "failed"] = "running"
     waits_for: Text | None = None
     needs_driver: bool = False
@@ -330,7 +323,7 @@ class StoredRun:
         if not self._storage.create(self._key("tenures", tenure), claim.model_dump_json().encode()):
             raise LockLost(f"another peer has taken over run {self.name}")
 
-    def submit(self, submission: Part, driver: tuple[str, int] | None, now: float) -> RunState:
+    def submit(self, submission: Part, now: float) -> RunState:
         """Record a new run, which replaces any earlier run of this name that has ended.
 
         Raises:
@@ -338,12 +331,10 @@ class StoredRun:
         """
         (tenure, _), state = self.latest_tenure(), self.state()
         if state is not None and not state.ended:
-            # Only a repeated request: another submitter would release the run when it fails.
-            submitter = state.host if state.attached else None
-            if (state.submission, submitter) != (submission, driver and driver[0]):
+            if state.submission != submission:  # or else the request was repeated
                 raise already_training(self.name)
         else:
-            self.claim(tenure + 1, Claim(owner=driver, attached=driver is not None))
+            self.claim(tenure + 1, Claim(owner=None))
             self._storage.delete([self._key("stop")])
             state = RunState(
                 run=self.name,
@@ -351,10 +342,8 @@ class StoredRun:
                 first_tenure=tenure + 1,
                 submitted=now,
                 submission=submission,
-                host=driver[0] if driver is not None else None,
-                attached=driver is not None,
-                waits_for="a driver" if driver is None else None,
-                needs_driver=driver is None,
+                waits_for="a driver",
+                needs_driver=True,
             )
             self.write_state(state)
         self._write_twice(self._key("open", 0), b"")
@@ -389,15 +378,6 @@ class StoredRun:
         inputs, marker = self._storage.list(self._key("inputs")), self._key("open", 0)
         self.check_tenure(tenure)
         self._storage.delete([*inputs, self._key("stop"), marker + COPY, marker])
-
-    def release(self, tenure: int) -> None:
-        """Delete the files of a run whose driver was the process that submitted it.
-
-        Raises `LockLost` if another driver has taken the run over since ``tenure``.
-        """
-        if (state := self.claim(tenure + 1, Claim(owner=None))) is not None:
-            self.write_state(state.updated(status="stopped"))
-            self._delete_before(tenure + 1)
 
     def delete(self) -> None:
         """Delete a run that has ended, is damaged, or whose submission was interrupted.

@@ -53,7 +53,9 @@ STALL_TIMEOUT = 300.0
 """Seconds without a transferred part after which a driver gives the storage up."""
 LOG_FILE = "driver-{}.log"
 """The output of the driver of a tenure."""
-RUNNING_FILES = (LOG_FILE.format("*"), "*.toml", EVENTS_FILE, BEST_FILE)
+PROGRESS_FILE = "progress.json"
+"""The run's latest status, from which a watcher draws its progress bar."""
+RUNNING_FILES = (PROGRESS_FILE, LOG_FILE.format("*"), "*.toml", EVENTS_FILE, BEST_FILE)
 FINAL_FILES = (MODEL_FILE, RESULT_FILE)
 RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
 """The exit codes of all failures that another driver, or a later try, may not meet."""

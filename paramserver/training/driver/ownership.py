@@ -105,8 +105,7 @@ async def can_adopt(
     Nor does the driver wait for replicas that have all left the cluster. The leader keeps their attempt
     for ``recovery_timeout`` seconds, because it cannot tell whether they are cut off or have restarted
     under new names. But the driver is gone too, which suggests that the whole cluster has restarted,
-    and a new attempt repeats only the steps since the last checkpoint. The exception is a run whose
-    checkpoints have stayed on its submitter's machine, because it would repeat all its steps.
+    and a new attempt repeats only the steps since the last checkpoint.
     """
     same = (previous.recipe, previous.data_fingerprint) == (spec.recipe, spec.data_fingerprint)
     # `spec` is one attempt ahead of the checkpoint that it would resume from.
@@ -114,11 +113,10 @@ async def can_adopt(
     if previous.tenure >= spec.tenure or not same or not current or previous.uses_solver:
         return False
     await peer.maps.wait_for_newer(0, spec.timeout)
-    can_restart = previous.tenure > 0 or spec.attempt > 1
     now = asyncio.get_running_loop().time
     deadline = now() + spec.recovery_timeout
     while now() < deadline and peer.view.map.has_run(spec.name, previous.attempt):
-        if can_restart and _lacks_replicas(peer, spec.name):
+        if _lacks_replicas(peer, spec.name):
             return False
         try:
             directive = await peer.pool.request(

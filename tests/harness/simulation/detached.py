@@ -6,7 +6,6 @@ Each driver is a process with its own peer and directory, and dies with the shar
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -15,10 +14,10 @@ from pathlib import Path
 from random import Random
 
 from paramserver.checkpoint.runs.run_log import RunLog
-from paramserver.checkpoint.runs.saved import MODEL_FILE, open_log
+from paramserver.checkpoint.runs.saved import MODEL_FILE
 from paramserver.checkpoint.storage.directory import Content
 from paramserver.config.spec.run import TableRunSpec
-from paramserver.errors import BadCheckpoint, LockLost, ParamserverError
+from paramserver.errors import BadCheckpoint, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.detached.client import ClusterRuns
@@ -48,10 +47,9 @@ FAULTS = (*DRIVER_FAULTS, *DRIVER_FAULTS, "kill all", "full disk", "depose", "lo
 
 @dataclass(frozen=True, slots=True)
 class DetachedScenario:
-    """A run, whether its submitter drives it at first, and faults as (kind, delay, seconds)."""
+    """A run, and faults as (kind, delay, seconds)."""
 
     spec: TableRunSpec
-    attached: bool
     faults: tuple[tuple[str, float, float], ...]
     hosts: str = ""
 
@@ -64,14 +62,14 @@ class DetachedScenario:
             (rng.choice(FAULTS), rng.uniform(0.0, 3.0), rng.choice((0.3, 3.0, 6.0)) * spec.timeout)
             for _ in range(rng.randint(1, 4))
         )
-        return cls(spec, rng.random() < 0.3, faults, draw_hosts(rng, SHARDS))
+        return cls(spec, faults, draw_hosts(rng, SHARDS))
 
     def __str__(self) -> str:
-        table, how = self.spec.table, "attached" if self.attached else "detached"
+        table = self.spec.table
         faults = (f"{kind} after {at:.2f} for {seconds:.1f} s" for kind, at, seconds in self.faults)
         rows = f", {describe_rows(table)}" * bool(table.rows)
         hosts = f", hosts {self.hosts}" * bool(self.hosts)
-        return f"{table.consistency} {table.combine} {how}{rows}{hosts}: {'; '.join(faults)}"
+        return f"{table.consistency} {table.combine}{rows}{hosts}: {'; '.join(faults)}"
 
 
 class CheckedDirectory(MemoryDirectory):
@@ -132,8 +130,8 @@ class DetachedCluster:
         self.storage = self.cluster.storage = CheckedDirectory(loop, spec.name)
         self.stored = StoredRun(self.storage, spec.name)
         self.cluster.service = self._host
-        self.drivers: list[tuple[Member | None, Member]] = []
-        """Each driver so far, with its shard; None for the submitter."""
+        self.drivers: list[tuple[Member, Member]] = []
+        """Each driver so far, with its shard."""
         self.outcome: tuple[TableRunSpec, RunDocument] | None = None
         self.interval = CHECKPOINT_INTERVAL
         self._numbers = itertools.count()
@@ -142,8 +140,8 @@ class DetachedCluster:
         assert self.cluster.storage is not None
         await DriverHost(peer, self.cluster.storage, partial(self.run_driver, member)).run()
 
-    async def run_driver(self, host: Member | None, state: RunState | None) -> str | None:
-        """Run the driver of a tenure, or else the submitter; see `StartDriver`."""
+    async def run_driver(self, host: Member, state: RunState) -> str | None:
+        """Run the driver of a tenure; see `StartDriver`."""
         driver = Member(self.cluster, f"driver-{next(self._numbers)}", shard=False, worker=False)
         self.drivers.append((host, driver))
         try:
@@ -151,20 +149,14 @@ class DetachedCluster:
         finally:
             driver.down = True
 
-    async def _drive(self, state: RunState | None, peer: Peer) -> None:
+    async def _drive(self, state: RunState, peer: Peer) -> None:
         spec, output = self._spec, self._directory / peer.me.name
         output.mkdir()
         result = Result(spec.name, "simulation")
-        if state is not None:
-            assert self.cluster.storage is not None
-            writer = RunWriter(StoredRun(self.cluster.storage, spec.name), state, output)
-            train = partial(self._train, peer, result, output, state.tenure, writer.log)
-            await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
-            return
-        runs = ClusterRuns(peer.coordinator, peer.pool, peer.config.cluster)
-        await runs.submit(spec.name, {}, {}, peer.me)
-        with contextlib.suppress(LockLost):  # without a release, a shard finishes the run
-            await self._train(peer, result, output, 0, RunLog(open_log(output)))
+        assert self.cluster.storage is not None
+        writer = RunWriter(StoredRun(self.cluster.storage, spec.name), state, output)
+        train = partial(self._train, peer, result, output, state.tenure, writer.log)
+        await StoredDriver(peer, writer, result, lambda _: True, lambda: None).run(train)
 
     async def _train(
         self, peer: Peer, result: Result, output: Path, tenure: int, log: RunLog
@@ -175,7 +167,7 @@ class DetachedCluster:
         drivers: list[Driver] = []
 
         def receive(state: RunDocument) -> None:
-            if tenure and state["phase"] == "finished" and self.stored.latest_tenure()[0] == tenure:
+            if state["phase"] == "finished" and self.stored.latest_tenure()[0] == tenure:
                 self.outcome = drivers[-1]._spec, state
 
         spec = plan.spec(workers=SHARDS, min_workers=1, min_shards=1)
@@ -185,8 +177,8 @@ class DetachedCluster:
         """Inject a fault into the newest driver or its shard, and wait until it is over."""
         cluster, (host, driver) = self.cluster, self.drivers[-1]
         cluster.record(f"fault: {kind}")
-        shard = [host] if host is not None else []
-        if kind == "kill driver" or (kind == "kill host" and host is None):
+        shard = [host]
+        if kind == "kill driver":
             if not driver.down:
                 driver.crash(silently=seconds > 1)
         elif kind.startswith("kill"):
@@ -223,9 +215,7 @@ async def run_detached_scenario(
     for member in cluster.members:
         member.start()
     runs = ClusterRuns(peer.coordinator, peer.pool, peer.config.cluster)
-    submitter = (
-        world.run_driver(None, None) if scenario.attached else runs.submit(spec.name, {}, {})
-    )
+    submitter = runs.submit(spec.name, {}, {})
     submitting = loop.create_task(submitter, context=cluster.host.process.context.copy())
     async with asyncio.timeout(RUN_TIMEOUT):
         while not world.drivers or not open_runs(world.storage):

@@ -583,7 +583,7 @@ class _DetachedRun(_Run):
         files.files = self.disk.files
         world.stored = self._stored = StoredRun(files, "run")
         self._may_damage_state = True
-        self._stored.submit(part_of(b"submission", 0), None, 0.0)
+        self._stored.submit(part_of(b"submission", 0), 0.0)
 
     def victims(self, kind: str) -> list[Member]:
         return [*super().victims(kind), *(driver for _, driver in self._world.drivers)]

@@ -5,13 +5,11 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from nodes.builtin.driver.detached import submitting
 from paramserver.checkpoint import MIN_KEPT, Checkpoint, CheckpointLog, StorageCalls, load_latest
 from paramserver.checkpoint.messages import StoragePath
 from paramserver.checkpoint.runs import checkpointer
@@ -71,18 +69,6 @@ async def test_damage_to_the_last_checkpoint_is_reported_and_spares_the_model(
         result, weights = await train(recipe_of(train__epochs=1), tmp_path, both=1)
     assert (result.status, weights.size > 0) == ("done", True)
     assert "a slice is damaged" in caplog.text
-
-
-async def test_damaged_checkpoint_does_not_end_a_run_that_the_cluster_stands_by_for(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    plan: Any = SimpleNamespace(task=SimpleNamespace(recipe=recipe_of()), pause_timeout=900.0)
-    with (
-        mock.patch.object(submitting, "StoredRuns", return_value=mock.AsyncMock()),
-        mock.patch.object(submitting, "_submit", side_effect=BadCheckpoint("a slice is missing")),
-    ):
-        async with submitting.standing_by(mock.Mock(), plan):
-            assert "a slice is missing" in capsys.readouterr().err
 
 
 async def test_checkpoint_of_the_same_step_is_repeated_only_for_a_new_setting(

@@ -87,7 +87,7 @@ def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
 
     async def scenario() -> RunState | None:
         world = Crashing(spec, loop, Trace(), tmp_path)
-        world.stored.submit(part_of(b"submission", 0), None, 0.0)
+        world.stored.submit(part_of(b"submission", 0), 0.0)
         world.cluster.host.start()
         await world.cluster.host.running()
         world.cluster.members[0].start()

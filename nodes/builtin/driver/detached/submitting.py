@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import shlex
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,14 +19,8 @@ from paramserver.base import echo
 from paramserver.checkpoint import ObjectUrl, encode_manifest, is_ahead, write_rows
 from paramserver.config import read_secret
 from paramserver.errors import (
-    BadCheckpoint,
-    LockLost,
-    NotReady,
-    ParamserverError,
-    TryAgain,
     UserError,
 )
-from paramserver.peer import Peer
 from paramserver.training import (
     CHECKPOINT_PREFIX,
     EVENTS_FILE,
@@ -72,43 +66,10 @@ async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
     if plan.resume is not None:  # the cluster gets one checkpoint, so it could not fall back
         plan = replace(plan, resume=await asyncio.to_thread(plan.resume.verified))
     async with _connect(plan.task.recipe, join) as runs:
-        await _submit(runs, plan, None)
+        await _submit(runs, plan)
     options = join_options(plan.task.recipe.cluster, join)
     command = ["paramserver", "runs", "attach", plan.run, *options]
     echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
-
-
-@contextlib.asynccontextmanager
-async def standing_by(peer: Peer, plan: Plan[RecipeTask]) -> AsyncIterator[None]:
-    """Store a run in the cluster, so that the cluster can continue it if this process dies.
-
-    ``peer`` is this process's peer, which drives the run. Nothing is stored if the cluster has no
-    storage.
-
-    Raises:
-        UserError: The cluster is already training a run of this name, or has trained it further.
-    """
-    cluster, state = plan.task.recipe.cluster, None
-    # The run does not depend on the storage, so it does not wait long for it.
-    patience = cluster.model_copy(update={"recovery_timeout": cluster.timeout})
-    runs = ClusterRuns(peer.coordinator, peer.blob_pool, patience)
-    if plan.pause_timeout is not None and await runs.hosts():
-        try:
-            state = await _submit(runs, plan, peer.me)
-        except (NotReady, TryAgain, BadCheckpoint) as error:  # this driver can still fall back
-            echo(f"the run will pause, not go on, if this process vanishes: {error}")
-    try:
-        yield
-    except LockLost:
-        state = None
-        raise
-    finally:
-        if state is not None:
-            try:
-                async with asyncio.timeout(2 * cluster.timeout):
-                    await runs.release(state)
-            except (ParamserverError, TimeoutError):
-                echo(f"the cluster will continue run {plan.run}: see `paramserver runs`")
 
 
 async def _check_replaceable(runs: ClusterRuns, run: str, checkpoint: str) -> None:
@@ -124,9 +85,7 @@ async def _check_replaceable(runs: ClusterRuns, run: str, checkpoint: str) -> No
         )
 
 
-async def _submit(
-    runs: ClusterRuns, plan: Plan[RecipeTask], driver: tuple[str, int] | None
-) -> RunState:
+async def _submit(runs: ClusterRuns, plan: Plan[RecipeTask]) -> RunState:
     recipe, dataset = plan.task.recipe, plan.task.dataset
     files: dict[str, Callable[[], bytes] | Path] = {
         RECIPE_FILE: partial(recipe_file, recipe, plan.run),
@@ -161,6 +120,4 @@ async def _submit(
             await asyncio.to_thread(plan.state.write, state)
             files[STATE_INPUT] = state
         progress = stack.enter_context(Progress("copying to the cluster", len(files), "files"))
-        return await runs.submit(
-            plan.run, recipe.dump(), files, driver, lambda: progress.advance(1)
-        )
+        return await runs.submit(plan.run, recipe.dump(), files, lambda: progress.advance(1))

@@ -82,7 +82,7 @@ def freeze_at(call: int, root: Path, *, trains: bool) -> bool:
     """Replace a driver before one call of its second save; return False if it has no such call."""
     (root / "storage").mkdir(parents=True)
     storage, stored = Freezing(root / "storage"), StoredRun(LocalDirectory(root / "storage"), "run")
-    stored.submit(SUBMISSION, None, 0.0)
+    stored.submit(SUBMISSION, 0.0)
     old = take_over(StoredRun(storage, "run"), root / "old")
     save_checkpoint(old, 1)
     old.sync({})
@@ -119,7 +119,7 @@ def test_a_driver_frozen_at_any_point_cannot_harm_its_successor(
 def test_only_one_peer_gets_a_tenure_and_old_parts_are_deleted(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path).sub("storage")
     stored = StoredRun(storage, "run")
-    stored.submit(SUBMISSION, None, 0.0)
+    stored.submit(SUBMISSION, 0.0)
     writer = take_over(stored, tmp_path / "driver")
     with pytest.raises(LockLost):
         stored.claim(writer.state.tenure, Claim(owner=("other", 1)))
@@ -129,39 +129,23 @@ def test_only_one_peer_gets_a_tenure_and_old_parts_are_deleted(tmp_path: Path) -
     assert len(storage.list("detached/outputs")) == 3  # the model, the manifest, and the index
 
 
-def test_submitting_is_idempotent_and_a_late_release_changes_nothing(tmp_path: Path) -> None:
+def test_submitting_is_idempotent(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path).sub("storage")
     stored = StoredRun(storage, "run.part")
-    state = stored.submit(SUBMISSION, ("submitter", 1), 0.0)
-    assert stored.submit(SUBMISSION, ("submitter", 1), 1.0) == state
+    state = stored.submit(SUBMISSION, 0.0)
+    assert stored.submit(SUBMISSION, 1.0) == state
     with pytest.raises(UserError, match="already training"):
-        stored.submit(part_of(b"another", 0), None, 2.0)
+        stored.submit(part_of(b"another", 0), 2.0)
     writer = take_over(stored, tmp_path / "driver")
-    with pytest.raises(LockLost):
-        stored.release(state.tenure)
     assert (open_runs(storage), recent_states(storage)) == (["run.part"], [writer.state])
-    stored.release(writer.state.tenure)
-    assert [*storage.list("")] == ["detached/tenures/run.part/3"]
-
-
-@pytest.mark.parametrize(
-    ("first", "second"), [(None, ("b", 1)), (("a", 1), ("b", 1)), (("a", 1), None)]
-)
-def test_another_submitter_of_the_same_inputs_is_refused(
-    tmp_path: Path, first: tuple[str, int] | None, second: tuple[str, int] | None
-) -> None:
-    stored = StoredRun(LocalDirectory(tmp_path), "run")
-    stored.submit(SUBMISSION, first, 0.0)
-    with pytest.raises(UserError, match="already training"):
-        stored.submit(SUBMISSION, second, 1.0)
 
 
 def test_a_deleted_run_leaves_one_tenure_that_fences_its_drivers(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path).sub("storage")
-    other = StoredRun(storage, "run-2").submit(SUBMISSION, None, 0.0)
+    other = StoredRun(storage, "run-2").submit(SUBMISSION, 0.0)
     before, stored = storage.list(""), StoredRun(storage, "run")
     stored.write_part(SUBMISSION, b"submission")
-    stored.submit(SUBMISSION, None, 0.0)
+    stored.submit(SUBMISSION, 0.0)
     writer = take_over(stored, tmp_path / "driver")
     save_checkpoint(writer, 1)
     writer.sync({})
@@ -174,7 +158,7 @@ def test_a_deleted_run_leaves_one_tenure_that_fences_its_drivers(tmp_path: Path)
     assert recent_states(storage) == [other]
     with pytest.raises(UserError, match="has no run"):
         stored.delete()
-    stored.submit(SUBMISSION, None, 1.0)
+    stored.submit(SUBMISSION, 1.0)
     with pytest.raises(LockLost):
         writer.sync({"steps": 2})
 
@@ -191,11 +175,11 @@ def test_an_interrupted_submission_or_a_damaged_run_can_be_deleted(
 @pytest.mark.parametrize("call", range(12))
 def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: int) -> None:
     storage, stored = Freezing(tmp_path), StoredRun(LocalDirectory(tmp_path), "run")
-    stored.write_state(stored.submit(SUBMISSION, None, 0.0).updated(status="done"))
+    stored.write_state(stored.submit(SUBMISSION, 0.0).updated(status="done"))
     stored.close(1)
     calls, submitted = itertools.count(), list[RunState]()
     storage.meanwhile = lambda: submitted.extend(
-        [stored.submit(SUBMISSION, None, 1.0)] if next(calls) == call else []
+        [stored.submit(SUBMISSION, 1.0)] if next(calls) == call else []
     )
     with contextlib.suppress(UserError):
         StoredRun(storage, "run").delete()
@@ -207,13 +191,13 @@ def test_a_late_deletion_spares_the_next_run_of_that_name(tmp_path: Path, call: 
 def test_an_ended_run_keeps_its_checkpoints_but_not_for_the_next_run_of_that_name(
     tmp_path: Path,
 ) -> None:
-    (stored := StoredRun(LocalDirectory(tmp_path), "run")).submit(SUBMISSION, None, 0.0)
+    (stored := StoredRun(LocalDirectory(tmp_path), "run")).submit(SUBMISSION, 0.0)
     writer = take_over(stored, tmp_path / "first")
     save_checkpoint(writer, 5)
     writer.sync({"status": "stopped"}, final=True)
     stored.close(writer.state.tenure)
     assert saved_by(writer)[0] == 5
-    stored.submit(SUBMISSION, None, 1.0)
+    stored.submit(SUBMISSION, 1.0)
     assert take_over(stored, tmp_path / "second").log.latest() is None
 
 
@@ -228,7 +212,7 @@ def test_a_submission_needs_all_its_inputs(tmp_path: Path) -> None:
 
 def test_a_driver_outlasts_a_storage_that_is_not_mounted(tmp_path: Path) -> None:
     stored = StoredRun(init_storage(mounted := tmp_path / "storage")[0], "run")
-    stored.submit(SUBMISSION, None, 0.0)
+    stored.submit(SUBMISSION, 0.0)
     writer = take_over(stored, tmp_path / "driver")
     away = mounted.rename(tmp_path / "away")
     with pytest.raises(StorageFailed, match="storage"):
@@ -241,7 +225,7 @@ def test_a_driver_outlasts_a_storage_that_is_not_mounted(tmp_path: Path) -> None
 
 def test_stray_files_hide_no_run(tmp_path: Path) -> None:
     storage = LocalDirectory(tmp_path)
-    state = StoredRun(storage, "run").submit(SUBMISSION, None, 0.0)
+    state = StoredRun(storage, "run").submit(SUBMISSION, 0.0)
     for key in (".DS_Store", "run/2.abc.part", "copy of run/1"):
         storage.write(f"detached/states/{key}", state.model_dump_json().encode())
     assert recent_states(storage) == [state]
@@ -267,7 +251,7 @@ def test_a_file_name_cannot_leave_the_directory(name: str) -> None:
 
 def test_a_lost_claim_neither_stalls_its_driver_nor_revives_the_one_before(tmp_path: Path) -> None:
     stored = StoredRun(init_storage(tmp_path / "storage")[0], "run")
-    stored.submit(SUBMISSION, None, 0.0)
+    stored.submit(SUBMISSION, 0.0)
     old, new = take_over(stored, tmp_path / "old"), take_over(stored, tmp_path / "new")
     (tmp_path / f"storage/detached/tenures/run/{new.state.tenure}").unlink()
     new.sync({"steps": 1})

@@ -20,7 +20,7 @@ def start(directory: Path) -> tuple[LocalDirectory, RunWriter]:
     (directory / "storage").mkdir()
     stored = StoredRun(storage := LocalDirectory(directory / "storage"), "run")
     stored.write_part(SUBMISSION, b"submission")
-    stored.submit(SUBMISSION, None, 0.0)
+    stored.submit(SUBMISSION, 0.0)
     writer = take_over(stored, directory / "driver")
     (writer.directory / EVENTS_FILE).write_text("events")
     writer.sync({"steps": 234})

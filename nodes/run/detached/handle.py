@@ -1,0 +1,96 @@
+"""What the commands need to know of a detached run, on a standing cluster or on SSH hosts."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from paramserver.cli import ClusterTarget
+from paramserver.training import ClusterRuns, StoredRuns
+from paramserver.training.detached.messages import Part
+
+
+class Receiver(Protocol):
+    """Writes the files that a script has returned into the user's project."""
+
+    async def receive(
+        self,
+        files: Mapping[str, Sequence[Part]],
+        read: Callable[[Part], Awaitable[bytes | bytearray]],
+    ) -> None:
+        """Bring the project up to date with the run's stored ``files``."""
+
+    def finish(self) -> None:
+        """Report the outcome, after the last files of a run that has ended. This method blocks."""
+
+
+class DetachedRun(Protocol):
+    """An open connection to a detached run.
+
+    Attributes:
+        name: The run's name.
+        directory: Its directory on this machine, which may not exist yet.
+        runs: The client of the storage that has the run.
+        options: The options that a ``paramserver runs`` command needs to find the run.
+        receiver: Takes the script's files, if the run returns any.
+    """
+
+    name: str
+    directory: Path
+    runs: StoredRuns
+    options: Sequence[str]
+    receiver: Receiver | None
+
+    async def operator_target(self) -> ClusterTarget:
+        """Return the cluster that trains the run now. It is reachable while this connection is open."""
+
+    async def delete(self) -> None:
+        """Delete the stored run; raise `UserError` if it has not ended."""
+
+    async def supervise(self) -> None:
+        """Keep the run going, until cancelled. An error ends the command.
+
+        A command calls this only while it holds the lock of `directory`.
+        """
+
+    async def on_downloaded(self) -> None:
+        """React to the fact that the run has ended, and that all its files are safe in `directory`."""
+
+
+OpenRun = contextlib.AbstractAsyncContextManager[DetachedRun]
+"""Connects to a detached run when it is entered, and may first submit that run."""
+
+
+class ClusterRun:
+    """A `DetachedRun` on a standing cluster."""
+
+    def __init__(
+        self,
+        name: str,
+        directory: Path,
+        runs: ClusterRuns,
+        target: ClusterTarget,
+        options: Sequence[str],
+    ) -> None:
+        self.name = name
+        self.directory = directory
+        self.runs: StoredRuns = runs
+        self.options = options
+        self.receiver: Receiver | None = None
+        self._target = target
+
+    async def operator_target(self) -> ClusterTarget:
+        """Return the standing cluster."""
+        return self._target._replace(run=self.name)
+
+    async def delete(self) -> None:
+        """Delete the run from the cluster's storage."""
+        await self.runs.delete(self.name)
+
+    async def supervise(self) -> None:
+        """Do nothing, because the shards replace a lost driver."""
+
+    async def on_downloaded(self) -> None:
+        """Keep the stored run, because other users of the cluster may want it too."""
