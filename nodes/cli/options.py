@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from nodes.builtin import parse_labels
-from nodes.run import PEER_KEYS, RunSettings, expand_ranges
+from nodes.run import PEER_KEYS, RunSettings, expand_ranges, read_variables
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode
@@ -69,14 +69,21 @@ class LaunchOptions:
     )
     gpus: Annotated[float | None, peer_option("GPUs per worker, up to 1. Default: 0.")] = None
     memory: Annotated[str | None, peer_option("Memory per peer, with --on, such as 4G.")] = None
+    env: Annotated[
+        list[str] | None, peer_option("Send an environment variable; repeatable.", "NAME[=VALUE]")
+    ] = None
+    env_file: Annotated[
+        list[Path] | None, peer_option("Send the variables in a .env file; repeatable.", "FILE")
+    ] = None
 
     def flags(self) -> dict[str, object]:
         """Return the configuration keys that these options set, with None for an absent option.
 
         Raises:
-            UserError: A count is neither a number nor a range.
+            UserError: A count is neither a number nor a range, or a variable is invalid.
         """
-        return expand_ranges({key: getattr(self, option) for option, key in PEER_KEYS.items()})
+        flags = expand_ranges({key: getattr(self, option) for option, key in PEER_KEYS.items()})
+        return flags | read_variables(self.env or (), self.env_file or ())
 
 
 @dataclass(frozen=True)

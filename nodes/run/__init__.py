@@ -13,6 +13,7 @@ the run of a script. Start reading at `settings`, and then read `session`.
     resume          restores the settings from a checkpoint, and checks what the user has changed
     auto_resume     decides whether ``--resume auto`` starts a run, resumes it, or finds it finished
     options         converts between command-line options and settings
+    variables       the environment variables that ``--env`` sends to the peers
     remote_output   keeps a run's directory in an object store
     cache           a machine's size-bounded cache of datasets and of projects' snapshots
     locations       the names of a run's input files, and the parsing of paths
@@ -108,6 +109,12 @@ if TYPE_CHECKING:
         TrackingConfig,
         check_protected_keys,
         make_absolute,
+    )
+    from nodes.run.variables import (
+        announce_variables,
+        describe_dropped_variables,
+        read_variables,
+        sent_variables,
     )
 else:
     __getattr__ = lazy_exports(__name__)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from nodes.run.peers import SCRIPT_THREAD_VARIABLES, THREAD_VARIABLES, Peers
 from nodes.run.settings import RunSettings
+from nodes.run.variables import announce_variables
 from paramserver.base import echo, join_first, reachable_address
 from paramserver.errors import UserError
 from paramserver.peer import (
@@ -50,6 +51,8 @@ def plan_on_hosts(
     if launch.memory is not None:
         raise UserError("--memory (launch.memory): SSH cannot reserve memory: omit it")
     plan(settings)  # reports invalid numbers before the long installation
+    if script is not None:
+        announce_variables(launch)
     # Shards and workers reach an object store by themselves, if the driver has that extra.
     packages = find_packages(launch.ssh, script, extras=[] if launch.ssh.python else ["s3"])
     hosts = survey_hosts(launch.ssh, packages, cluster.advertise)

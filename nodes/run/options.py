@@ -58,6 +58,8 @@ def check_no_counts(flags: Mapping[str, object], settings: RunSettings, join: st
     """
     if join is None and settings.cluster.zookeeper.address is None:
         return
+    if settings.launch.variable_names:
+        raise UserError("--env and --env-file cannot reach the running peers of a standing cluster")
     for option in ("peers", "workers", "shards"):
         if flags.get(PEER_KEYS[option]) is not None:
             raise UserError(
@@ -102,6 +104,9 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
     if (size := settings.launch.memory) and not size % (1 << 20):
         launch["launch.memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"
     values |= {f"--{key}": launch.pop(f"launch.{key}", None) for key in ("on", "gpus", "memory")}
+    values["--env"] = launch.pop("launch.env", None)
+    values["--env-file"] = launch.pop("launch.env_files", None)
+    launch.pop("launch.env_from_files", None)
     if launch.pop("launch.ssh.hosts", None):
         values["--hosts"] = ",".join(settings.launch.ssh.hosts)
     if settings.launch.on == "local":

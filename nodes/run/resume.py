@@ -28,6 +28,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from nodes.run.settings import RunSettings, Settings, check_protected_keys
+from nodes.run.variables import describe_dropped_variables
 from paramserver.checkpoint import Checkpoint, load_latest, newest_manifest, run_location
 from paramserver.config import ClusterConfig, LoadedConfig, load
 from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
@@ -169,7 +170,7 @@ def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool)
     if local and manager != "local":
         advice = f"to use {manager} again, add --on {manager} and its options"
         notes.append(f"this run continues on this machine: {advice}")
-    return notes
+    return notes + describe_dropped_variables(stored.launch, settings.launch)
 
 
 def _format_changes(changes: list[tuple[str, Any, Any]]) -> str:

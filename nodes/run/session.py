@@ -21,6 +21,7 @@ from nodes.run.peers import (
 from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
+from nodes.run.variables import sent_variables, with_variables
 from paramserver.base import announce, echo, nonblocking_echo
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
@@ -169,6 +170,7 @@ class Session(ABC, Generic[P]):
         return plan_on_hosts(settings, plan, script, slot)
 
     def _connect(self, peers: Peers) -> None:
+        peers = replace(peers, job=with_variables(peers.job, sent_variables(peers.job.config)))
         launcher = create_launcher(peers.job)
         logs = [self.directory / f"{name}.log" for name in peers.job.commands]
         self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
@@ -194,6 +196,7 @@ class Session(ABC, Generic[P]):
 
     def _joins(self, settings: RunSettings) -> bool:
         """Return True if the run uses an existing cluster, and check that its secret can be read."""
+        sent_variables(settings.launch)  # reports a missing value before the hosts install anything
         if settings.launch.ssh.hosts and settings.launch.on != "ssh":
             raise UserError("--hosts (launch.ssh.hosts) needs --on ssh")
         if self._join is None and settings.cluster.zookeeper.address is None:

@@ -36,6 +36,9 @@ DEFAULT_DILOCO_STEPS = 100
 
 AUTH_FILE = "cluster.zookeeper.auth_file"
 COMMAND_KEYS = (
+    "launch.env",
+    "launch.env_files",
+    "launch.env_from_files",
     "launch.ssh.hosts",
     "launch.ssh.options",
     "launch.ssh.python",

@@ -181,6 +181,10 @@ class LaunchConfig(Section):
         memory: Memory to reserve per peer on a cluster manager, in bytes or with a binary unit: "4G".
             Defaults to the cluster manager's default.
         queue_timeout: Seconds to wait for the cluster manager to start enough peers.
+        env: The names of the environment variables that ``--env`` sends to the peers. No key holds
+            their values. A recipe file cannot set this key or the next two.
+        env_files: The files that ``--env-file`` has read. Only that option reads a file.
+        env_from_files: The names of the variables that it has found in them.
         ssh: Settings for SSH.
         ray: Settings for Ray.
         spark: Settings for Spark.
@@ -192,8 +196,16 @@ class LaunchConfig(Section):
     gpus: Annotated[float, Field(ge=0), BeforeValidator(_check_gpus)] = 0.0
     memory: Annotated[int, BeforeValidator(_parse_memory)] | None = None
     queue_timeout: Seconds = 86_400.0
+    env: list[Text] = Field(default_factory=list)
+    env_files: list[FilePath] = Field(default_factory=list)
+    env_from_files: list[Text] = Field(default_factory=list)
     ssh: SshConfig = Field(default_factory=SshConfig)
     ray: RayConfig = Field(default_factory=RayConfig)
     spark: SparkConfig = Field(default_factory=SparkConfig)
     slurm: SlurmConfig = Field(default_factory=SlurmConfig)
     kubernetes: KubernetesConfig = Field(default_factory=KubernetesConfig)
+
+    @property
+    def variable_names(self) -> list[str]:
+        """The names of all environment variables that are sent to the peers."""
+        return sorted({*self.env, *self.env_from_files})

@@ -16,7 +16,7 @@ from nodes.builtin.recipe.loading import load_recipe
 from nodes.builtin.search.ranking import EPOCH_METRICS, check_metric, is_maximized
 from nodes.builtin.search.space import Point, format_point
 from nodes.errors import InvalidPoint
-from nodes.run import flatten, restorable_keys
+from nodes.run import describe_dropped_variables, flatten, restorable_keys
 from paramserver.base import echo, mute_notes
 from paramserver.config import COMMAND_LINE, CosineDecay, EarlyStoppingSpec
 from paramserver.errors import ConfigurationError, UserError
@@ -81,6 +81,8 @@ def resumed_recipe(
             raise ConfigurationError(
                 f"{key}: cannot change when resuming (it is {old.get(key)!r}): start a new search"
             )
+    for warning in describe_dropped_variables(before.launch, recipe.launch):
+        echo(warning)
     return recipe
 
 

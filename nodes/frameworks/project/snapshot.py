@@ -191,7 +191,7 @@ def _editable_directories(files: Collection[str]) -> Iterator[str]:
 def _credentials(config: ScriptConfig) -> set[str]:
     cluster, zookeeper = config.cluster, config.cluster.zookeeper
     files = [cluster.secret_file, cluster.tls.key_file, config.status.token_file]
-    files += [zookeeper.auth_file, zookeeper.key_file]
+    files += [zookeeper.auth_file, zookeeper.key_file, *config.launch.env_files]
     return {os.path.realpath(file) for file in files if file is not None}
 
 

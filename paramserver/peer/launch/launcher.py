@@ -31,14 +31,14 @@ class PeerCommand:
     Attributes:
         module: The module to run.
         arguments: Its arguments. They never contain the secret.
-        environment: Variables to add to the environment.
+        environment: Variables to add to the environment. Their values may be secrets.
         cores: The cores to pin a local process to; empty for no pinning.
         gpus: The GPUs to reserve for it, from 0 to 1.
     """
 
     module: str
     arguments: tuple[str, ...]
-    environment: Mapping[str, str] = field(default_factory=dict)
+    environment: Mapping[str, str] = field(default_factory=dict, repr=False)
     cores: frozenset[int] = frozenset()
     gpus: float = 0.0
 
