@@ -90,6 +90,8 @@ run:
   files: {}
   # The release of a standing cluster to train on. If empty, the run starts its own peers.
   cluster: ""
+  # How often a failed driver is replaced, if args has --resume auto. Evictions do not count.
+  backoffLimit: 20
   ttlSecondsAfterFinished: 86400
   resources:
     requests: { cpu: 1, memory: 2Gi }

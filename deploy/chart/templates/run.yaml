@@ -22,8 +22,17 @@ apiVersion: batch/v1
 kind: Job
 {{ include "paramserver.metadata" (list . "driver") }}
 spec:
-  # A second attempt must not start over: it needs --resume.
+  {{- if regexMatch "(^| )--resume[ =]auto( |$)" (join " " $own.args) }}
+  backoffLimit: {{ int $own.backoffLimit }}
+  # With this policy, the next pod starts only after the previous one has ended.
+  podFailurePolicy:
+    rules:
+      - { action: Ignore, onPodConditions: [{ type: DisruptionTarget, status: "True" }] }
+      - { action: FailJob, onExitCodes: { operator: In, values: [1, 2] } }
+  {{- else }}
+  # A second attempt must not start over: it needs --resume auto.
   backoffLimit: 0
+  {{- end }}
   ttlSecondsAfterFinished: {{ int $own.ttlSecondsAfterFinished }}
   template:
     {{- include "paramserver.pod" (list . "driver" $own) | nindent 4 }}

@@ -318,6 +318,8 @@ def test_chart_options_are_accepted(manager: Kubernetes) -> None:
         assert expected in text
     assert "other-zookeeper" not in text
     assert "kind: Secret" not in text
+    assert "backoffLimit: 0" in render("run.args={iris,--resume,automobiles}")
+    assert "backoffLimit: 20" in render("run.args={iris,--epochs,3,--resume,auto}")
     with pytest.raises(AssertionError, match="replica"):
         render("workers.replica=2")
 
