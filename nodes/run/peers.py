@@ -293,10 +293,12 @@ def _inherited_keys(settings: RunSettings) -> dict[str, object]:
     cluster, device = settings.cluster, settings.device
     timeouts = ("timeout", "session_timeout", "failure_timeout", "recovery_timeout")
     shared = ("name", *timeouts, "replicas", "shard_memory")
+    is_private = settings.status.require_token or settings.launch.on == "ssh"
     return {
         **{f"cluster.{key}": getattr(cluster, key) for key in shared},
         **{f"device.{key}": getattr(device, key) for key in ("memory", "target_cpu", "tune")},
         "cluster.host": loopback_host(cluster) if settings.launch.on == "local" else None,
+        "status.require_token": is_private or None,
     }
 
 

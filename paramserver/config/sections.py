@@ -395,12 +395,15 @@ class StatusConfig(Section):
         token_file: A private file with the token that requests need if ``host`` is not loopback: at
             least 32 letters, digits or ``-._~``. By default the token is derived from the cluster's
             secret, or else random.
+        require_token: If true, requests need the token on loopback too, which keeps out the machine's
+            other users. The peers of a run over SSH always require it.
     """
 
     host: Host = "127.0.0.1"
     port: Port = 0
     linger: Annotated[float, Field(ge=0)] = 60.0
     token_file: FilePath | None = None
+    require_token: bool = False
 
     def with_default_host(self, cluster: ClusterConfig) -> StatusConfig:
         """Return these settings with the status page on ``cluster.host``, if that is a loopback host.

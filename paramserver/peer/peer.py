@@ -271,8 +271,8 @@ class Peer:
         self.address = ""
         self.status_address = ""
         self.status_tokens: StatusTokens | None = None
-        """Lists the tokens that the status page accepts; None on loopback, where it requires none."""
-        if not is_loopback(config.status.host):
+        """Lists the tokens that the status page accepts; None if it requires none."""
+        if config.status.require_token or not is_loopback(config.status.host):
             configured, random = read_status_tokens(config.status, secret), secrets.token_hex(16)
             self.status_tokens = lambda: configured() or [random]
 
