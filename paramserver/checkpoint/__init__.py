@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         MODEL_INFO_FILE,
         STATE_FILE,
         Checkpoint,
+        attempt_and_step,
         has_checkpoints,
         is_ahead,
         load_latest,
@@ -66,7 +67,12 @@ if TYPE_CHECKING:
     )
     from paramserver.checkpoint.service import CheckpointService
     from paramserver.checkpoint.storage.bucket import STREAM_BYTES, Bucket, ObjectInfo
-    from paramserver.checkpoint.storage.directory import Directory, LocalDirectory, open_directory
+    from paramserver.checkpoint.storage.directory import (
+        Directory,
+        LocalDirectory,
+        View,
+        open_directory,
+    )
     from paramserver.checkpoint.storage.identity import (
         find_storage,
         init_storage,

@@ -214,6 +214,23 @@ class CheckpointLog:
         self._check_writable(listing, segment)
         return listing
 
+    def continue_from(self, manifest: Manifest | None, segment: int) -> None:
+        """Make a checkpoint whose files were copied here the newest, and skip ahead to ``segment``.
+
+        The log must have no writer. Later checkpoints are deleted, or all if ``manifest`` is None. If
+        some of the checkpoint's files are missing, the log keeps what it has.
+        """
+        sizes = self.directory.list("")
+        if manifest is None:
+            self.clear()
+        elif manifest.sizes.items() <= sizes.items():
+            last, _ = parse_position(manifest.folder)
+            assert last is not None
+            self._delete(key for key in sizes if (_own_position(key) or last) > last)
+            self.directory.write(f"log/{last}.json", encode_manifest(manifest))
+            self.directory.create(f"log/{last}.ack", b"")
+        self.directory.create(f"log/{LogPosition(segment - 1, 0)}.json", b"")
+
     def head(self, segment: int, owner: str) -> tuple[LogPosition, Manifest | None]:
         """Prepare to write a checkpoint as the ``owner`` of ``segment``.
 

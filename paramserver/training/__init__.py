@@ -25,11 +25,13 @@ if TYPE_CHECKING:
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router
     from paramserver.training.detached.client import ClusterRuns, StoredRuns, connect_stored_runs
-    from paramserver.training.detached.host import DriverHost
+    from paramserver.training.detached.host import DriverHost, state_for_driver
+    from paramserver.training.detached.replication import PinnedStorage, Replica, term_of
     from paramserver.training.detached.service import StoredRunService
     from paramserver.training.detached.stored import (
         CHECKPOINT_PREFIX,
         MANIFEST_FILE,
+        Claim,
         RunState,
         StoredRun,
         Submission,

@@ -7,6 +7,7 @@ import errno
 import functools
 import os
 import secrets
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import timedelta
@@ -89,6 +90,13 @@ class Directory(ABC):
         """
         self.write(key, content := source.read_bytes())
         on_progress(len(content))
+
+    def link(self, key: str, new: str) -> None:
+        """Give a file a second key, which need not survive a crash; or raise `FileNotFoundError`."""
+        content = self.read(key, sys.maxsize)
+        if content is None:
+            raise FileNotFoundError(key)
+        self.write(new, content)
 
     def sub(self, prefix: str) -> Directory:
         """Return a view of the folder ``prefix``, which need not exist yet."""
@@ -238,6 +246,13 @@ class LocalDirectory(Directory):
 
         with source.open("rb") as file, self._staged(key, link_or_copy) as (staged, path):
             staged.replace(path)
+
+    def link(self, key: str, new: str) -> None:
+        """See `Directory.link`."""
+        try:
+            os.link(self._root / key, self._root / new)
+        except OSError:  # the folder does not exist yet, or the file system has no hard links
+            self.write_file(new, self._root / key)
 
     def create(self, key: str, content: bytes) -> bool:
         """See `Directory.create`."""

@@ -3,5 +3,7 @@
 Each host has one daemon for each run. The run is a detached run (`paramserver.training.detached`),
 whose storage is a private directory on its driver's host.
 
+- `failover` runs in the user's command, and appoints the driver's host. Start reading there.
+- `service` is the daemon. On the driver's host, `driving` runs drivers and `readers` serves the run.
 - `messages` defines what the user's command, the daemons and the driver say to each other.
 """

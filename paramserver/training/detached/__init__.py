@@ -8,5 +8,6 @@ and another shard starts a new driver if the first one fails. The training itsel
 - `service` answers requests about stored runs.
 - `host` runs on each shard. It offers that service, and starts the runs' drivers.
 - `writer` runs in a driver, and copies the run's logs and models to the storage.
+- `replication` copies a run to a second machine, if its storage is the disk of its driver's host.
 - `client` submits, lists, stops and downloads runs, with the requests in `messages`.
 """

@@ -84,7 +84,7 @@ class StoredRuns:
 
     Args:
         locate: Returns the addresses that serve the runs now. It is called before the first request and
-            after each failure, possibly by several tasks at once. It bounds its own wait.
+            after each one, possibly by several tasks at once. It bounds its own wait.
         pool: Connections to those addresses.
         cluster: Supplies the timeouts.
         place: Names the storage in messages.
@@ -157,9 +157,9 @@ class StoredRuns:
         """Return the states of the open and of the most recent runs, the oldest first."""
         return await self._request(ReadStates(None))
 
-    async def state(self, run: str) -> RunState | None:
-        """Return a run's state; None if the storage has no such run."""
-        return next(iter(await self._request(ReadStates(run))), None)
+    async def state(self, run: str, pin: str = "") -> RunState | None:
+        """Return a run's state; None if the storage has no such run. `ReadStates` explains ``pin``."""
+        return next(iter(await self._request(ReadStates(run, pin))), None)
 
     async def stop(self, run: str) -> None:
         """Ask the run's current driver, and any later one, to stop the run gracefully."""
@@ -192,7 +192,7 @@ class StoredRuns:
         """
         stale_reads = 0
         while True:
-            if (state := await self.state(run)) is None:
+            if (state := await self.state(run, pin="read")) is None:
                 raise UserError(
                     f"the cluster has no detached run {run}: `paramserver runs` lists them"
                 )
@@ -228,11 +228,18 @@ class StoredRuns:
         manifest = decode_manifest((directory / MANIFEST_FILE).read_bytes())
         folders = manifest.folders
         for name, (size, _) in manifest.files.items():
-            requests = [
-                ReadCheckpointFile(run, folders[name], name, offset, min(PART_BYTES, size - offset))
-                for offset in range(0, size, PART_BYTES)
-            ]
-            await self._download_file(directory / f"{CHECKPOINT_PREFIX}{name}", requests)
+            path = directory / f"{CHECKPOINT_PREFIX}{name}"
+            await self.download_checkpoint_file(run, folders[name], name, size, path)
+
+    async def download_checkpoint_file(
+        self, run: str, folder: str, name: str, size: int, path: Path
+    ) -> None:
+        """Copy one file of a run's checkpoint to ``path``, without verifying it."""
+        requests = [
+            ReadCheckpointFile(run, folder, name, offset, min(PART_BYTES, size - offset))
+            for offset in range(0, size, PART_BYTES)
+        ]
+        await self._download_file(path, requests)
 
     async def _download_file(
         self, path: Path, requests: Sequence[ReadPart | ReadCheckpointFile]
@@ -298,12 +305,18 @@ class StoredRuns:
                 into=into,
                 on_progress=on_progress,
             )
+            await self._confirm(address)
         except ParamserverError as error:
             if _is_transient(error):
                 self._record_failure(address, started, error)
             raise
         self._failing_since = None
         return reply
+
+    async def _confirm(self, address: str) -> None:
+        """Reject the reply of a host that was deposed, even while the request was under way."""
+        if address not in await self._locate():
+            raise NotReady("another host has taken the run over")
 
     def _record_failure(self, address: str | None, started: float, error: ParamserverError) -> None:
         """Avoid the shard at ``address``, and tell the user once if the failures last."""
@@ -349,6 +362,9 @@ class ClusterRuns(StoredRuns):
 
     async def _shards(self) -> list[MemberInfo]:
         return [member for member in await self.coordinator.members.read() if member.storage]
+
+    async def _confirm(self, address: str) -> None:
+        """Accept any shard's reply, because all shards read the same storage."""
 
     async def _locate_shards(self) -> list[str]:
         shards = await self._shards()

@@ -41,6 +41,23 @@ StartDriver = Callable[[RunState], Coroutine[None, None, str | None]]
 """A function that runs the driver of a tenure, and returns the reason if the driver crashed."""
 
 
+def state_for_driver(state: RunState, host: str, has_failed: bool, crash: str | None) -> RunState:
+    """Return the state with which a driver starts on ``host``, or with which the run fails instead.
+
+    ``has_failed`` is True if that host's last driver crashed, for the reason ``crash``, or gave up.
+    """
+    state = state.updated(host=host, needs_driver=False, waits_for="its driver to start")
+    if has_failed:
+        state = state.updated(failures=state.failures + 1, error=crash or state.error)
+    if state.failures < MAX_FAILURES:
+        return state
+    error = f"{MAX_FAILURES} drivers failed in a row; the last: {state.error}"
+    log.warning("run %s failed: %s", state.run, error)
+    return state.updated(
+        status="failed", exit_code=1, cause=ParamserverError.__name__, error=error, waits_for=None
+    )
+
+
 class DriverHost:
     """Serves the runs in a cluster's storage, and starts their drivers.
 
@@ -153,20 +170,8 @@ class DriverHost:
         me, call = self._peer.me, self._calls.run
         state = await call(run.claim, tenure, Claim(owner=me))
         if state is not None and not state.ended:
-            state = state.updated(host=me.name, needs_driver=False, waits_for="its driver to start")
-            if run.name in self._exits:
-                error = self._exits.pop(run.name) or state.error
-                state = state.updated(failures=state.failures + 1, error=error)
-            if state.failures >= MAX_FAILURES:
-                error = f"{MAX_FAILURES} drivers failed in a row; the last: {state.error}"
-                log.warning("run %s failed: %s", run.name, error)
-                state = state.updated(
-                    status="failed",
-                    exit_code=1,
-                    cause=ParamserverError.__name__,
-                    error=error,
-                    waits_for=None,
-                )
+            has_failed = run.name in self._exits
+            state = state_for_driver(state, me.name, has_failed, self._exits.pop(run.name, None))
         if state is not None:
             await call(run.write_state, state)
         if state is None or state.ended:

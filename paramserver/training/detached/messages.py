@@ -60,9 +60,14 @@ class SubmitRun(RequestMessage[StoredStates]):
 
 @message(5203)
 class ReadStates(RequestMessage[StoredStates]):
-    """Read the state of one run, or of the `MAX_LISTED_RUNS` most recent ones if ``run`` is None."""
+    """Read the state of one run, or of the `MAX_LISTED_RUNS` most recent ones if ``run`` is None.
+
+    If ``pin`` is not empty, a daemon keeps the state's files until this client uses that name again or
+    has left. A shard ignores it.
+    """
 
     run: RunName | None
+    pin: Annotated[str, Field(max_length=32)] = ""
 
 
 @message(5204)

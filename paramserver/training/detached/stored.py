@@ -352,11 +352,11 @@ class StoredRun:
     def has_inputs(self, submission: Part) -> bool:
         """Return True if the storage has this `Submission`, and every input file that it lists."""
         sizes = self._storage.list(self._key("inputs"))
-        if self._part_key(submission) not in sizes:
+        if self.part_key(submission) not in sizes:
             return False
         files = parse(Submission, self.read_part(submission), "the submission").files
         parts = (part for one in files.values() for part in one)
-        return all(sizes.get(self._part_key(part)) == part.size for part in parts)
+        return all(sizes.get(self.part_key(part)) == part.size for part in parts)
 
     def request_stop(self) -> None:
         """Ask the current and all later drivers to stop."""
@@ -411,18 +411,27 @@ class StoredRun:
             self.check_tenure(tenure)
             self._storage.delete(keys)
 
-    def _part_key(self, part: Part) -> str:
+    def content_keys(self) -> set[str]:
+        """Return the keys of all of the run's parts and checkpoints in the storage."""
+        return {key for one in ("inputs", "outputs", "checkpoints") for key in self._keys_in(one)}
+
+    def checkpoint_key(self, name: str) -> str:
+        """Return the key in the storage of a file in the directory of `checkpoints`."""
+        return self._key("checkpoints", name)
+
+    def part_key(self, part: Part) -> str:
+        """Return the key of a part in the storage."""
         if not part.tenure:
             return self._key("inputs", part.digest)
         return self._key("outputs", f"{part.tenure}-{part.digest}")
 
     def write_part(self, part: Part, content: bytes) -> None:
         """Store one piece of a run's file, so that `read_part` can return it."""
-        self._storage.write(self._part_key(part), content)
+        self._storage.write(self.part_key(part), content)
 
     def read_part(self, part: Part) -> bytes:
         """Return the verified content of a part; raise `BlobUnavailable` if there is none."""
-        content = self._storage.read(self._part_key(part), part.size) or b""
+        content = self._storage.read(self.part_key(part), part.size) or b""
         verify(part, content, self.name)
         return content
 
@@ -438,7 +447,7 @@ class StoredRun:
 
         Call it only after `write_state` has succeeded for a state that needs no others.
         """
-        kept = set(map(self._part_key, used))
+        kept = set(map(self.part_key, used))
         self._storage.delete(
             [
                 key
