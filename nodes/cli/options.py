@@ -57,6 +57,9 @@ class LaunchOptions:
     hosts: Annotated[
         str | None, peer_option("The machines for --on ssh; localhost is this one.", "HOST,…")
     ] = None
+    host_gpus: Annotated[
+        list[str] | None, peer_option("Use only these GPUs of a host; repeatable.", "HOST=0,…")
+    ] = None
     peers: Annotated[str | None, peer_option(PEERS_HELP, "N|MIN:MAX")] = None
     workers: Annotated[
         str | None, peer_option("Dedicated workers, instead of --peers.", "N|MIN:MAX")
@@ -83,6 +86,7 @@ class LaunchOptions:
             UserError: A count is neither a number nor a range, or a variable is invalid.
         """
         flags = expand_ranges({key: getattr(self, option) for option, key in PEER_KEYS.items()})
+        flags["launch.ssh.gpus"] = self.host_gpus or None
         return flags | read_variables(self.env or (), self.env_file or ())
 
 

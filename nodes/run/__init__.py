@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun
     from nodes.run.detached.output import DriverOutput
     from nodes.run.joined import existing_cluster
-    from nodes.run.launched import LaunchedPeers, driver_config, new_cluster
+    from nodes.run.launched import LaunchedPeers, driver_config
     from nodes.run.locations import (
         ARRAYS_FILE,
         FRAME_FILES,

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
 
-from nodes.run.peers import SCRIPT_THREAD_VARIABLES, THREAD_VARIABLES, Peers
+from nodes.run.peers import SCRIPT_THREAD_VARIABLES, THREAD_VARIABLES, Daemons, Peers
 from nodes.run.settings import RunSettings
 from nodes.run.variables import announce_variables
-from paramserver.base import echo, join_first, reachable_address
+from paramserver.base import echo, join_first, name_on_host, reachable_address
 from paramserver.errors import UserError
 from paramserver.peer import (
     LOCALHOST,
@@ -68,56 +68,167 @@ def place_peers(
     *,
     script: bool,
 ) -> Peers:
-    """Assign the run's peers to ``hosts`` whose resources are known; see `plan_on_hosts`.
-
-    Unless the user has set a number, each host gets as many workers as fit on its GPUs, but at least
-    one for each time that it is listed, and the run starts with those on the hosts that are ready.
-    Each host with a worker of a script also gets a shard, even if the host comes up late.
-    """
-    cluster = settings.cluster
+    """Assign the peers of a driver on this machine to surveyed ``hosts``; see `plan_on_hosts`."""
     driver = _driver_address(settings, hosts)
-    ready = [host for host in hosts if host.is_ready]
-    places = _places(settings, ready)
-    least = len(places)
-    if slot is None:  # a trial is too short to wait for a host
-        places += _places(settings, [host for host in hosts if not host.is_ready])
-    if cluster.has_counts or slot is not None:
-        least = cluster.worker_count
-        most = cluster.max_workers or least
-    else:
-        most = min(cluster.max_workers or len(places), len(places))
-        least = min(least, most)
+    return _Planner(settings, plan, driver, packages, script=script).place(hosts, slot)
 
-    taken = list(islice(cycle(places), ((slot or 0) + 1) * most))
-    shard_hosts = [LOCALHOST] if driver is None else [host.name for host in ready]
-    shards = cluster.shards or min(len(shard_hosts), least)
-    late_shards = 0
-    if script and driver is not None and "shards" not in cluster.model_fields_set:
-        shard_hosts = list(dict.fromkeys(host.name for host in taken))
-        shards = len(shard_hosts)
-        late_shards = shards - len({host.name for host in taken[:least]})
-    counts: dict[str, int | None] = {"peers": least, "max_workers": most}
-    if driver is None or script or cluster.dedicated:
-        counts |= {"peers": None, "workers": least, "shards": shards}
-    peers = plan(settings.model_copy(update={"cluster": cluster.model_copy(update=counts)}))
 
-    commands = dict(peers.job.commands)
-    workers = [name for name in commands if name in peers.workers]
-    placement = dict(zip((name for name in commands if name not in workers), cycle(shard_hosts)))
-    sharing = Counter(host.name for host in taken)
-    for index, name in enumerate(workers, len(taken) - most):
-        host = taken[index]
-        placement[name] = host.name
-        command = commands[name]
-        # A trial does not know how many others will share its hosts.
-        if settings.device.cores is None and slot is None:
-            command = _with_share_of_cores(command, host, sharing[host.name])
-        commands[name] = _with_gpu(command, host, taken[:index].count(host), script=script)
-    down = frozenset(host.name for host in hosts if not host.is_ready)
-    host_plan = HostPlan(placement, down, driver, packages, cluster.recovery_timeout)
-    min_peers = peers.job.min_peers - late_shards
-    job = replace(peers.job, commands=commands, min_peers=min_peers, hosts=host_plan)
-    return replace(peers, job=job, late_shards=late_shards)
+def place_on_daemons(
+    settings: RunSettings, plan: PlanPeers, daemons: Daemons, *, script: bool
+) -> Peers:
+    """Assign the peers of a driver on a host to the hosts of ``daemons``, and to any that come later.
+
+    Raises:
+        UserError: The settings are invalid.
+    """
+    planner = _Planner(settings, plan, daemons.address, Packages((), {}), script=script)
+    outbound = {host.name for host in daemons.hosts[1:] if _is_outbound(host)}
+    peers = planner.place(daemons.hosts, None, outbound)
+    return replace(peers, plan_host=planner.add_host)
+
+
+def _is_outbound(host: SurveyedHost) -> bool:
+    """Return True if a host is known to accept no connections."""
+    return host.name == LOCALHOST or (host.is_ready and host.address is None)
+
+
+class _Planner:
+    """Plans the peers of one run. Each is named after its host, so that every message names that."""
+
+    def __init__(
+        self,
+        settings: RunSettings,
+        plan: PlanPeers,
+        driver: str | None,
+        packages: Packages,
+        *,
+        script: bool,
+    ) -> None:
+        self._settings = settings
+        self._plan = plan
+        self._driver = driver
+        self._packages = packages
+        self._is_script = script
+        self._is_dedicated = driver is None or script or settings.cluster.dedicated
+        self._chooses_shards = "shards" not in settings.cluster.model_fields_set
+        self._next_index: Counter[str] = Counter()  # by role
+        self._quotas: dict[str, int] = {}  # each host's part of the user's number of workers
+
+    def place(
+        self, hosts: Sequence[SurveyedHost], slot: int | None, outbound: Collection[str] = ()
+    ) -> Peers:
+        """Return the peers with which the run starts. The ``outbound`` hosts get only workers.
+
+        Unless the user has set a number, each host gets as many workers as fit on its GPUs, but at
+        least one for each time that it is listed, and the run starts with those on the hosts that are
+        ready. Each host with a worker of a script also gets a shard, even if the host comes up late.
+        """
+        settings = self._settings
+        cluster = settings.cluster
+        for name in settings.launch.ssh.gpus_by_host:
+            if name not in settings.launch.ssh.hosts:
+                raise UserError(f"--host-gpus (launch.ssh.gpus): {name} is not among --hosts")
+        hosts = [_with_chosen_gpus(settings, host) for host in hosts]
+        ready = [host for host in hosts if host.is_ready]
+        down = [host for host in hosts if not host.is_ready]
+        places = _places(settings, ready)
+        least = len(places)
+        if slot is None:  # a trial is too short to wait for a host
+            places += _places(settings, down)
+        if cluster.has_counts or slot is not None:
+            least = cluster.worker_count
+            most = cluster.max_workers or least
+        else:
+            most = min(cluster.max_workers or len(places), len(places))
+            least = min(least, most)
+        taken = list(islice(cycle(places), ((slot or 0) + 1) * most))
+        if cluster.has_counts or cluster.max_workers is not None:
+            self._quotas = {host.name: taken.count(host) for host in (*down, *taken)}
+
+        def storing(some: Sequence[SurveyedHost]) -> list[str]:
+            return list(dict.fromkeys(host.name for host in some if host.name not in outbound))
+
+        shard_hosts = [LOCALHOST] if self._driver is None else storing(ready)
+        shards = cluster.shards or min(len(shard_hosts), least)
+        late_shards = 0
+        if self._is_script and self._driver is not None and self._chooses_shards:
+            shard_hosts = storing(taken)
+            shards = len(shard_hosts)
+            late_shards = shards - len(storing(taken[:least]))
+        peers = self._assign(self._count(least, most, shards), taken, shard_hosts, outbound, slot)
+        job = replace(peers.job, min_peers=peers.job.min_peers - late_shards)
+        return replace(peers, job=job, late_shards=late_shards)
+
+    def add_host(self, host: SurveyedHost) -> Peers:
+        """Return the peers of a host that was added to the run, or was down at its start."""
+        host = _with_chosen_gpus(self._settings, host)
+        count = self._quotas.get(host.name, len(_places(self._settings, [host])))
+        if not count:
+            del self._quotas[host.name]  # the user may still add it on purpose
+            raise UserError("the other hosts have as many workers as were asked for")
+        outbound = [host.name] if _is_outbound(host) else []
+        shard_hosts = [host.name] if self._chooses_shards and not outbound else []
+        return self._assign(
+            self._count(count, count, 1), [host] * count, shard_hosts, outbound, None
+        )
+
+    def _count(self, least: int, most: int, shards: int) -> Peers:
+        """Return peers without hosts: from ``least`` to ``most`` workers, and any dedicated shards."""
+        counts: dict[str, int | None] = {"peers": least, "max_workers": most}
+        if self._is_dedicated:
+            counts |= {"peers": None, "workers": least, "shards": shards}
+        cluster = self._settings.cluster.model_copy(update=counts)
+        return self._plan(self._settings.model_copy(update={"cluster": cluster}))
+
+    def _assign(
+        self,
+        peers: Peers,
+        taken: Sequence[SurveyedHost],
+        shard_hosts: Sequence[str],
+        outbound: Collection[str],
+        slot: int | None,
+    ) -> Peers:
+        """Give the workers the last places of ``taken``, and the shards ``shard_hosts`` in turn."""
+        settings = self._settings
+        given = peers.job.commands
+        commands: dict[str, PeerCommand] = {}
+        placement: dict[str, str] = {}
+
+        def add(old_name: str, command: PeerCommand, host: str) -> str:
+            role = old_name.partition("-")[0]
+            machine = host.removeprefix("ssh://").rpartition("@")[2].lstrip("_")
+            name = name_on_host(f"{role}-{self._next_index[role]}", machine)
+            self._next_index[role] += 1
+            commands[name] = _with_value(command, "--name", name)
+            placement[name] = host
+            return name
+
+        shards = [name for name in given if name not in peers.workers]
+        for name, shard_host in zip(shards, cycle(shard_hosts)):
+            add(name, given[name], shard_host)
+        workers = []
+        first = len(taken) - len(peers.workers)
+        for index, name in enumerate(filter(peers.workers.__contains__, given), first):
+            host = taken[index]
+            command = given[name]
+            # A trial does not know how many others will share its hosts.
+            if settings.device.cores is None and slot is None:
+                command = _with_share_of_cores(command, host, taken.count(host))
+            if len(host.gpus) > 1 or host.name in settings.launch.ssh.gpus_by_host:
+                command = _with_gpu(
+                    command, host, taken[:index].count(host), script=self._is_script
+                )
+            if host.name in outbound and not self._is_dedicated:
+                command = _with_value(command, "--roles", "worker")
+            workers.append(add(name, command, host.name))
+        down = frozenset(host.name for host in taken if not host.is_ready)
+        timeout = settings.cluster.recovery_timeout
+        hosts = HostPlan(placement, down, self._driver, self._packages, timeout)
+        return Peers(
+            replace(peers.job, commands=commands, hosts=hosts),
+            frozenset(workers),
+            outbound=frozenset(name for name in workers if placement[name] in outbound),
+        )
 
 
 def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str | None:
@@ -155,7 +266,8 @@ def _places(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> list[Survey
     if settings.device.select in ("cpu", "host", "numpy"):
         per_gpu = 0
     columns = [
-        [host] * max(len(host.gpus) * per_gpu, launch.ssh.hosts.count(host.name)) for host in hosts
+        [host] * max(len(host.gpus) * per_gpu, launch.ssh.hosts.count(host.name), 1)
+        for host in hosts
     ]
     return [host for row in zip_longest(*columns) for host in row if host is not None]
 
@@ -171,10 +283,27 @@ def _with_share_of_cores(command: PeerCommand, host: SurveyedHost, workers: int)
     return replace(command, environment=variables)
 
 
+def _with_value(command: PeerCommand, option: str, value: str) -> PeerCommand:
+    """Replace the value of one of a command's options."""
+    arguments = list(command.arguments)
+    arguments[arguments.index(option) + 1] = value
+    return replace(command, arguments=tuple(arguments))
+
+
+def _with_chosen_gpus(settings: RunSettings, host: SurveyedHost) -> SurveyedHost:
+    """Return ``host`` with only the chosen GPUs; raise `UserError` if it lacks one."""
+    chosen = settings.launch.ssh.gpus_by_host.get(host.name, host.gpus)
+    for gpu in chosen:
+        if host.is_ready and gpu not in host.gpus:
+            raise UserError(
+                f"--host-gpus (launch.ssh.gpus): {host.name} has no GPU {gpu}; it offers "
+                f"{', '.join(host.gpus) or 'none'}"
+            )
+    return replace(host, gpus=chosen)
+
+
 def _with_gpu(command: PeerCommand, host: SurveyedHost, index: int, *, script: bool) -> PeerCommand:
-    """Show a host's worker number ``index`` only its own GPU, if the host has several."""
-    if len(host.gpus) < 2:
-        return command
+    """Show a host's worker number ``index`` only its own GPU."""
     gpu = host.gpus[index % len(host.gpus)]
-    variables = {host.gpu_variable: gpu} if script else gpu_environment([gpu])
+    variables = {host.gpu_variable: gpu} if script and host.is_ready else gpu_environment([gpu])
     return replace(command, environment={**command.environment, **variables})

@@ -4,24 +4,39 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
+from typing import TYPE_CHECKING, cast
 
-from nodes.run.peers import Launch, loopback_host, peer_config
+from nodes.run.peers import Daemons, Launch, loopback_host, peer_config
 from nodes.run.settings import RunSettings
-from paramserver.base import new_identity
+from nodes.run.variables import sent_variables, with_variables
+from paramserver.base import echo, new_identity, pluralize
 from paramserver.config import (
     ClusterConfig,
     ClusterSecret,
     PeerConfig,
     RunSpec,
+    StatusConfig,
     is_loopback,
     read_secret,
 )
+from paramserver.errors import UserError
 from paramserver.monitor import RunPage
-from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict, register_local_run
+from paramserver.peer import (
+    BootstrapInfo,
+    Peer,
+    PeerCommand,
+    Supervisor,
+    Verdict,
+    register_local_run,
+)
+from paramserver.peer.daemon.messages import DriverEndpoint
 from paramserver.scheduler import RunDocument
 from paramserver.training import BaseDriver, BasePlan, Result
+
+if TYPE_CHECKING:
+    from paramserver.peer import DaemonLauncher, SurveyedHost
 
 
 def driver_config(settings: RunSettings, host: str, *, shared: bool = False) -> PeerConfig:
@@ -80,6 +95,28 @@ async def new_cluster(
             yield peer, BootstrapInfo(secret, peer.address, remote=remote)
 
 
+@contextlib.asynccontextmanager
+async def hosted_cluster(
+    settings: RunSettings, daemons: Daemons, page: RunPage
+) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
+    """Like `new_cluster`, for a driver on an SSH host, which tells its daemon how to reach it.
+
+    The user's settings for listening describe another machine, so they do not apply. The status page
+    needs a token even on loopback, because the host may have other users.
+    """
+    secret = secrets.token_bytes(32)
+    status = StatusConfig(require_token=True)
+    cluster = settings.cluster.model_copy(update={"port": 0, "advertise": None})
+    settings = settings.model_copy(update={"cluster": cluster, "status": status})
+    config = driver_config(settings, daemons.address)
+    peer = Peer(config, new_identity("launcher"), secret, candidate=False)
+    assert peer.status_tokens is not None
+    token = peer.status_tokens()[0]
+    async with peer.running(), page.attach(peer, prints_url=False):
+        await daemons.on_endpoint(DriverEndpoint(peer.address, secret, peer.status_address, token))
+        yield peer, BootstrapInfo(secret, peer.address, remote=True)
+
+
 class LaunchedPeers:
     """The peers that a run starts for itself.
 
@@ -93,6 +130,7 @@ class LaunchedPeers:
 
     Attributes:
         supervisor: Restarts the peers that die.
+        workers: The names of the workers. The set grows when a host joins.
     """
 
     def __init__(
@@ -117,16 +155,69 @@ class LaunchedPeers:
         self.supervisor.needed = (launch.peers.min_workers, launch.peers.min_shards)
         self._is_remote = bootstrap.remote
         self._fewest_shards = 1
+        self._launcher = launch.launcher
+        self._driver: BaseDriver | None = None
+        self._shards = set(launch.peers.shards)
+        self._outbound = set(launch.peers.outbound)
+        self.workers = set(workers)
+
+    @property
+    def _unavailable(self) -> set[str]:
+        """The peers that are leaving or absent, or that could not be restarted."""
+        members = self._peer.coordinator.members.current
+        leaving = {name for name in members if members[name].leaving}
+        return leaving.union(self.supervisor.gone, self.supervisor.absent)
+
+    @property
+    def min_workers(self) -> int:
+        """The number of workers that the run's start still waits for."""
+        return min(max(len(self.workers - self._unavailable), 1), self._min_workers)
+
+    def preferred_to(self, worker: str) -> set[str]:
+        """Return the workers that should be a script's main worker rather than ``worker``.
+
+        A machine that accepts no connections is typically a laptop, and so the most likely to leave.
+        """
+        if worker not in self._outbound:
+            return set()
+        return self.workers - self._outbound - self._unavailable
 
     @contextlib.asynccontextmanager
     async def running(self, result: Result) -> AsyncIterator[None]:
         """Start the peers, supervise them inside the context, and then stop them."""
         result.peers = len(self._peers.job.commands)
         try:
-            async with self.supervisor.running():
+            async with contextlib.AsyncExitStack() as stack:
+                if self._peers.plan_host is not None:
+                    launcher = cast("DaemonLauncher", self._launcher)
+                    await stack.enter_async_context(launcher.serving(self._admit))
+                    self._peer.requests.add(launcher.handlers)
+                await stack.enter_async_context(self.supervisor.running())
                 yield
         finally:
             result.replaced_peers = self.supervisor.replaced
+
+    def _admit(self, host: SurveyedHost) -> Mapping[str, PeerCommand]:
+        """Add the peers of a host that has joined the run, and return their commands."""
+        assert self._peers.plan_host is not None
+        try:
+            added = self._peers.plan_host(host)
+            job = with_variables(added.job, sent_variables(added.job.config))
+        except UserError as error:
+            echo(f"warning: {host.name} is left out: {error}")
+            return {}
+        echo(f"{host.name}: joining the run with {pluralize(len(added.workers), 'worker')}")
+        self.workers |= added.workers
+        self._outbound |= added.outbound
+        self._shards |= added.job.commands.keys() - added.workers
+        self.supervisor.add(added.job.commands, added.workers)
+        return job.commands
+
+    def check(self) -> bool:
+        """Stop waiting for hosts that have gone before the run's start; see `Supervisor.check`."""
+        if self._driver and self._peers.plan_host and not self.supervisor.run_started:
+            self.begin_attempt(self._driver)
+        return self.supervisor.check()
 
     def spec(self, plan: BasePlan[RunSpec]) -> RunSpec:
         """Return the run's specification, which lets it start once enough of its peers have joined."""
@@ -143,14 +234,14 @@ class LaunchedPeers:
     def begin_attempt(self, driver: BaseDriver) -> None:
         """Set how many workers and shards the driver waits for before it starts or restarts training.
 
-        Peers that are leaving, or that could not be restarted, are not waited for. A restart waits
+        Peers that are leaving, absent or gone for good are not waited for. A restart waits
         for no remote peer either, because its host may be gone for good. Such a peer joins later.
         """
-        members, peers = self._peer.coordinator.members.current, self._peers
-        gone = self.supervisor.gone.keys() | {name for name in members if members[name].leaving}
+        self._driver = driver
         self._fewest_shards = 0 if driver.spec.table is None else 1
-        workers = min(max(len(peers.workers - gone), 1), self._min_workers)
-        shards = min(max(len(peers.shards - gone), self._fewest_shards), self._min_shards)
+        workers = self.min_workers
+        available = len(self._shards - self._unavailable)
+        shards = min(max(available, self._fewest_shards), self._min_shards)
         is_restart = self.supervisor.run_started
         if is_restart and self._is_remote:
             workers = 1

@@ -107,6 +107,7 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
     values["--env"] = launch.pop("launch.env", None)
     values["--env-file"] = launch.pop("launch.env_files", None)
     launch.pop("launch.env_from_files", None)
+    values["--host-gpus"] = launch.pop("launch.ssh.gpus", None)
     if launch.pop("launch.ssh.hosts", None):
         values["--hosts"] = ",".join(settings.launch.ssh.hosts)
     if settings.launch.on == "local":

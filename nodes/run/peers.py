@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import cycle, islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from nodes.run.options import non_default_keys
 from nodes.run.settings import RunSettings, Settings
@@ -31,6 +31,10 @@ from paramserver.peer import (
 )
 from paramserver_kernels.device.selection import HOST, select_all, select_gpus, selects_all
 from paramserver_kernels.operating_system import allowed_cores, find_gpus, physical_memory
+
+if TYPE_CHECKING:
+    from paramserver.peer import SurveyedHost
+    from paramserver.peer.daemon.messages import DriverEndpoint
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
@@ -90,12 +94,19 @@ def _check_local_resources(launch: LaunchConfig, count: int) -> None:
 class Peers:
     """The peers that a run starts: the job that launches them, and which of them are workers.
 
-    ``late_shards`` is the number of dedicated shards for which the run's start does not wait.
+    Attributes:
+        job: The job.
+        workers: The names of the workers.
+        late_shards: The number of dedicated shards for which the run's start does not wait.
+        outbound: The workers that accept no connections, unlike the others, and so hold no slices.
+        plan_host: If hosts may join the run later, returns the peers for such a host.
     """
 
     job: LaunchJob
     workers: frozenset[str]
     late_shards: int = 0
+    outbound: frozenset[str] = frozenset()
+    plan_host: Callable[[SurveyedHost], Peers] | None = None
 
     @property
     def _first_shards(self) -> int:
@@ -110,12 +121,21 @@ class Peers:
     @property
     def min_shards(self) -> int:
         """The number of shards with which the run starts. Without dedicated ones, workers count."""
-        return self._first_shards or self.min_workers
+        return self._first_shards or max(self.min_workers - len(self.outbound), 1)
 
     @property
     def shards(self) -> frozenset[str]:
-        """Names of the peers that hold slices: the dedicated shards, or else all workers."""
-        return frozenset(self.job.commands.keys() - self.workers) or self.workers
+        """Names of the peers that hold slices: the dedicated shards, or else the workers."""
+        return frozenset(self.job.commands.keys() - self.workers) or self.workers - self.outbound
+
+
+@dataclass(frozen=True, slots=True)
+class Daemons:
+    """The daemons through which a driver on a host starts its peers; see `Session.use_daemons`."""
+
+    hosts: Sequence[SurveyedHost]
+    address: str
+    on_endpoint: Callable[[DriverEndpoint], Awaitable[None]]
 
 
 class Launch(NamedTuple):

@@ -7,13 +7,14 @@ import contextlib
 import json
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from nodes.run.advice import explain_speed
 from nodes.run.peers import (
+    Daemons,
     Launch,
     Peers,
     peer_config,
@@ -21,7 +22,7 @@ from nodes.run.peers import (
 from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
-from nodes.run.variables import sent_variables, with_variables
+from nodes.run.variables import keep_variables, sent_variables, with_variables
 from paramserver.base import announce, echo, nonblocking_echo
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
@@ -57,7 +58,8 @@ from paramserver_kernels.errors import KernelError
 if TYPE_CHECKING:
     from nodes.run.launched import LaunchedPeers
     from paramserver.monitor import RunPage
-    from paramserver.peer import Peer
+    from paramserver.peer import BootstrapInfo, Peer, SurveyedHost
+    from paramserver.peer.daemon.messages import DriverEndpoint
     from paramserver.scheduler import RunDocument
     from paramserver.training import BaseDriver, StateListener
 
@@ -130,6 +132,7 @@ class Session(ABC, Generic[P]):
         self._exit_stack = contextlib.ExitStack()
         self._plan: P | None = None
         self._launched: Launch | None = None
+        self._daemons: Daemons | None = None
         self._driver: BaseDriver | None = None
         self._page: RunPage | None = None
         self._progress = ProgressDisplay()
@@ -154,8 +157,29 @@ class Session(ABC, Generic[P]):
         """Register a new file in the run's directory for removal if the run fails to start."""
         self._directory.track(path)
 
-    @staticmethod
+    def use_daemons(
+        self,
+        hosts: Sequence[SurveyedHost],
+        own: str,
+        address: str,
+        variables: Mapping[str, str],
+        on_endpoint: Callable[[DriverEndpoint], Awaitable[None]],
+    ) -> None:
+        """Start the peers through the daemons of a run over SSH. Call this before preparing the run.
+
+        Args:
+            hosts: The run's hosts. The start does not wait for those that are not ready.
+            own: The name of this host, which is one of ``hosts``.
+            address: The IP address at which the other hosts reach this one.
+            variables: The values of the variables that ``--env`` and ``--env-file`` name.
+            on_endpoint: Called once the driver's peer listens.
+        """
+        keep_variables(variables)
+        hosts = sorted(hosts, key=lambda host: host.name != own)
+        self._daemons = Daemons(hosts, address, on_endpoint)
+
     def _place(
+        self,
         settings: RunSettings,
         plan: Callable[[RunSettings], Peers],
         *,
@@ -165,17 +189,35 @@ class Session(ABC, Generic[P]):
         """Return the peers of ``plan``, with their hosts if the run chooses them; see `hosts`."""
         if settings.launch.on != "ssh":
             return plan(settings)
-        from nodes.run.hosts import plan_on_hosts  # slow to import
+        from nodes.run.hosts import place_on_daemons, plan_on_hosts  # slow to import
 
+        if self._daemons is not None:
+            return place_on_daemons(settings, plan, self._daemons, script=script is not None)
         return plan_on_hosts(settings, plan, script, slot)
 
     def _connect(self, peers: Peers) -> None:
         peers = replace(peers, job=with_variables(peers.job, sent_variables(peers.job.config)))
-        launcher = create_launcher(peers.job)
+        if self._daemons is None:
+            launcher = create_launcher(peers.job)
+        else:
+            from paramserver.peer import DaemonLauncher  # slow to import
+
+            launcher = DaemonLauncher(peers.job, self._daemons.hosts, self._daemons.address)
         logs = [self.directory / f"{name}.log" for name in peers.job.commands]
         self._exit_stack.callback(self._directory.track, *(log for log in logs if not log.exists()))
         self._exit_stack.callback(launcher.stop)
         self._launched = Launch(peers, launcher, launcher.connect())
+
+    def _new_cluster(
+        self, settings: RunSettings, page: RunPage, *, shared: bool = False
+    ) -> contextlib.AbstractAsyncContextManager[tuple[Peer, BootstrapInfo]]:
+        """Host the coordinator for the peers that the run launches; see `new_cluster`."""
+        from nodes.run.launched import hosted_cluster, new_cluster  # slow to import
+
+        assert self._launched is not None
+        if self._daemons is not None:
+            return hosted_cluster(settings, self._daemons, page)
+        return new_cluster(settings, self.result.run, self._launched.host, page, shared=shared)
 
     def _track(self, config: TrackingConfig, settings: Mapping[str, object]) -> None:
         """Create the trackers; ``settings`` are the hyperparameters that they record.
@@ -199,6 +241,8 @@ class Session(ABC, Generic[P]):
         sent_variables(settings.launch)  # reports a missing value before the hosts install anything
         if settings.launch.ssh.hosts and settings.launch.on != "ssh":
             raise UserError("--hosts (launch.ssh.hosts) needs --on ssh")
+        if settings.launch.ssh.gpus and settings.launch.on != "ssh":
+            raise UserError("--host-gpus (launch.ssh.gpus) needs --on ssh")
         if self._join is None and settings.cluster.zookeeper.address is None:
             return False
         if settings.launch.on != "local":
@@ -358,8 +402,8 @@ class Session(ABC, Generic[P]):
             self.result.peers = sum(bool(one.roles) and not one.leaving for one in members)
             driver = driver_class(plan, spec, peer, self.directory, on_state)
         else:
-            spec, check = peers.spec(plan), peers.supervisor.check
-            driver = driver_class(plan, spec, peer, self.directory, on_state, check)
+            spec = peers.spec(plan)
+            driver = driver_class(plan, spec, peer, self.directory, on_state, peers.check)
         await drive(driver, self.result, on_attempt, restarts=settings.train.max_restarts)
 
 

@@ -49,6 +49,11 @@ def read_variables(assignments: Sequence[str], files: Sequence[Path]) -> dict[st
     }
 
 
+def keep_variables(values: Mapping[str, str]) -> None:
+    """Keep the values that the user's command has passed on to this process, a driver on a host."""
+    _given.update(values)
+
+
 def _read_file(file: Path) -> dict[str, str | None]:
     from dotenv.main import resolve_variables  # few commands need it
     from dotenv.parser import parse_stream
@@ -102,7 +107,7 @@ def with_variables(job: LaunchJob, variables: Mapping[str, str]) -> LaunchJob:
             if name.endswith("_VISIBLE_DEVICES") and name in command.environment:
                 raise UserError(
                     f"--env {name}: the run sets it to give each worker its own GPU: set it for "
-                    "this command instead, or choose a host's GPUs with launch.ssh.gpus"
+                    "this command instead, or choose a host's GPUs with --host-gpus"
                 )
         commands[peer] = replace(command, environment={**command.environment, **variables})
     return replace(job, commands=commands)

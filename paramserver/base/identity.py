@@ -42,9 +42,9 @@ def new_identity(name: str | None, role: str = "client") -> PeerId:
     return PeerId(name, secrets.randbits(63))
 
 
-def name_on_host(role: str) -> str:
-    """Return a peer name made of this machine's name and a role, such as ``gpubox-worker``."""
-    return f"{_sanitize_host(socket.gethostname())}-{role}"
+def name_on_host(role: str, host: str | None = None) -> str:
+    """Return a peer name such as ``gpubox-worker``, for ``host`` or else for this machine."""
+    return f"{_sanitize_host(host or socket.gethostname())}-{role}"
 
 
 def stable_name(name: str) -> str:

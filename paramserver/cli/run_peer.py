@@ -28,6 +28,7 @@ from paramserver.config import (
 from paramserver.errors import NotReady
 from paramserver.monitor import log_cluster_events, page_url
 from paramserver.peer import (
+    LOOPBACK,
     BootstrapInfo,
     Peer,
     read_bootstrap_info,
@@ -147,8 +148,9 @@ def reachable_from_cluster(
 
 
 def behind_tunnel(config: PeerConfig) -> PeerConfig:
-    """Return a copy of ``config`` for a worker that reaches its driver only through a tunnel."""
-    cluster = config.cluster.model_copy(update={"advertise": tunneled_host(socket.gethostname())})
+    """Return a copy of ``config`` for a worker that accepts no connections, as behind a tunnel."""
+    keys = {"host": LOOPBACK, "advertise": tunneled_host(socket.gethostname())}
+    cluster = config.cluster.model_copy(update=keys)
     return config.model_copy(update={"cluster": cluster})
 
 

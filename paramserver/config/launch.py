@@ -44,6 +44,12 @@ def _check_host(host: str) -> str:
     return host
 
 
+def _check_host_gpus(text: str) -> str:
+    if re.fullmatch(r"[^=]+=[\w./-]+(,[\w./-]+)*", text) is None:
+        raise ValueError(f"{text!r} is not a host with its GPUs, such as gpu-box=0,2")
+    return text
+
+
 class SshConfig(Section):
     """The section ``launch.ssh``. A recipe file cannot set its first four keys.
 
@@ -58,6 +64,8 @@ class SshConfig(Section):
             has a version or a URL replaces the driver's version.
         tunnel: Whether the shards stay on this machine, and the workers reach them through ``ssh -R``.
             By default they do if a host and this machine cannot connect to each other directly.
+        gpus: The GPUs to use on some of the hosts (``--host-gpus``), such as ``["gpu-box=0,2"]``. The
+            other hosts use all of theirs.
         cache_size: The size beyond which a host deletes the environments that no run is using, in
             bytes or with a binary unit: "20G".
         install_timeout: Seconds after which a host that is still installing is left out.
@@ -70,8 +78,18 @@ class SshConfig(Section):
     python: Text | None = None
     packages: list[Text] = Field(default_factory=list)
     tunnel: bool | None = None
+    gpus: list[Annotated[str, AfterValidator(_check_host_gpus)]] = Field(default_factory=list)
     cache_size: Annotated[int, Field(ge=0), BeforeValidator(parse_size)] = 20 << 30
     install_timeout: Seconds = 3600.0
+
+    @property
+    def gpus_by_host(self) -> dict[str, tuple[str, ...]]:
+        """The content of ``gpus``, by host. The entries for one host are merged."""
+        chosen: dict[str, tuple[str, ...]] = {}
+        for entry in self.gpus:
+            host, _, gpus = entry.partition("=")
+            chosen[host] = tuple(dict.fromkeys([*chosen.get(host, ()), *gpus.split(",")]))
+        return chosen
 
 
 class RayConfig(Section):

@@ -24,6 +24,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.peer.daemon.failover import Failover, Membership
+    from paramserver.peer.daemon.launcher import DaemonLauncher
     from paramserver.peer.driver_process import DriverJob, run_driver_process
     from paramserver.peer.launch.bootstrap import BootstrapInfo
     from paramserver.peer.launch.children import gpu_environment, partition_cores

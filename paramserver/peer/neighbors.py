@@ -16,9 +16,9 @@ _LOOPBACK_OF_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 async def locate_neighbor(
     address: str, coordinator: Coordinator, pool: ConnectionPool, cluster: ClusterConfig
 ) -> str | None:
-    """Return the local address to which the gateway should forward a connection for ``address``.
+    """Return the address to which the gateway should forward a connection for ``address``.
 
-    The result is None unless ``address`` belongs to a member of the cluster on this host.
+    The result is None unless ``address`` belongs to a member of the cluster.
 
     A member may register any address, such as that of a database on this machine. So an address counts
     only if that member has answered the handshake there.
@@ -32,11 +32,14 @@ async def locate_neighbor(
     own, members = coordinator.members.own_info, coordinator.members.current.values()
     host, _, port = address.rpartition(":")
     claimants = {member.id for member in members if member.address == address}
-    if own is None or not claimants or not (host == own.host or is_loopback(host)):
+    if own is None or not claimants:
         return None
-    # The advertised host may be a NAT's, which forwards only the driver's port.
-    bound = join_address(_LOOPBACK_OF_WILDCARD.get(cluster.host, cluster.host), int(port))
-    for candidate in dict.fromkeys((bound, address)):
+    candidates = [address]
+    if host == own.host or is_loopback(host):
+        # The advertised host may be a NAT's, which forwards only the driver's port.
+        bound = _LOOPBACK_OF_WILDCARD.get(cluster.host, cluster.host)
+        candidates.insert(0, join_address(bound, int(port)))
+    for candidate in dict.fromkeys(candidates):
         with contextlib.suppress(ParamserverError):
             remote = (await pool.connection(candidate, cluster.timeout)).remote
             if PeerId(remote.name, remote.incarnation) in claimants:

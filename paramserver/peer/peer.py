@@ -183,7 +183,8 @@ class Peer:
             config.cluster.tls,
             idle_timeout=idle_timeout_for(timeout),
             gateway=Gateway(secret, self._locate_neighbor, timeout) if is_gateway else None,
-            tunnel=join if tunneled else None,
+            # A worker that only accepts no connections still makes its own directly.
+            tunnel=join if tunneled and join and is_local(join) else None,
         )
         self._dials = dials = DialMonitor(self._network, clock, config.cluster.failure_timeout)
         self.pool = ConnectionPool(dials)

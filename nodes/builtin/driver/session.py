@@ -316,12 +316,12 @@ class TrainingSession(Session[Plan[RecipeTask]]):
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
-        from nodes.run import LaunchedPeers, existing_cluster, new_cluster
+        from nodes.run import LaunchedPeers, existing_cluster
         from paramserver.training import Driver
 
         recipe, launch = plan.task.recipe, self._launched
         if launch is not None:
-            async with new_cluster(recipe, plan.run, launch.host, page) as (peer, bootstrap):
+            async with self._new_cluster(recipe, page) as (peer, bootstrap):
                 peers = LaunchedPeers(recipe.cluster, launch, peer, bootstrap)
                 async with peers.running(self.result):
                     await self._drive(Driver, plan, recipe, peer, stream, peers)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -92,6 +92,8 @@ class Roster:
         run: The run's name.
         launched: The names of the workers that the driver starts. An error in one of them can fail the
             run, whereas an error in a worker that was started by hand only removes that worker.
+            The caller may add names later.
+        preferred_to: Returns the workers that should be the main worker rather than a given one.
 
     Attributes:
         workers: The most recently started process for each worker name.
@@ -101,7 +103,13 @@ class Roster:
         last_failure: The latest error of a launched worker.
     """
 
-    def __init__(self, run: str, launched: Collection[str]) -> None:
+    def __init__(
+        self,
+        run: str,
+        launched: Collection[str],
+        preferred_to: Callable[[str], Collection[str]] = lambda _: (),
+    ) -> None:
+        self._preferred_to = preferred_to
         self._run, self._launched = run, launched
         self.workers: dict[str, ScriptWorker] = {}
         self.description: Description | None = None
@@ -154,6 +162,13 @@ class Roster:
                 return False if other.accepted_at is not None else None
         if self.description is None and worker.report.name not in self._launched:
             return None  # the launched workers would wait for it, and it for their description
+        prepared = {
+            one.report.name
+            for one in self.live(now, CLAIM_TIMEOUT)
+            if one.accepted_at is not None and one.is_in_run
+        }
+        if not prepared.issuperset(self._preferred_to(worker.report.name)):
+            return None  # one of them is starting its script, and will ask too
         worker.has_claim = True
         return True
 

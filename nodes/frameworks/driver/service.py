@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 
 from nodes.frameworks.description import ADD_PREPARE, Description
 from nodes.frameworks.driver.roster import Roster
@@ -42,7 +42,7 @@ class ScriptService:
         setup: What each worker must know before it starts the script.
         peer: The driver's running peer, which gets this service's handlers.
         supervisor: Restarts the launched workers.
-        launched: The names of the launched workers.
+        launched: The names of the launched workers, to which the caller may add.
         show: Writes a line for the user. It may block.
         progress: Shows the script's progress bars.
 
@@ -56,7 +56,7 @@ class ScriptService:
         setup: ScriptSetup,
         peer: Peer,
         supervisor: Supervisor,
-        launched: frozenset[str],
+        launched: Set[str],
         show: Callable[[Line], None],
         progress: ProgressDisplay,
     ) -> None:
@@ -122,8 +122,8 @@ class ScriptService:
         await asyncio.sleep(CHECK_INTERVAL)
         await self._flush()
 
-    async def wait_for_description(self, workers: int) -> Description:
-        """Wait until ``workers`` scripts have called ``prepare``, and return their description.
+    async def wait_for_description(self, workers: Callable[[], int]) -> Description:
+        """Wait until ``workers()`` scripts have called ``prepare``, and return their description.
 
         The wait has no time limit as long as the workers are alive, because a script may take long to
         load its data.
@@ -136,7 +136,7 @@ class ScriptService:
         while True:
             self.check()
             self._supervisor.check()
-            if roster.description is not None and roster.ready >= workers:
+            if roster.description is not None and roster.ready >= workers():
                 return roster.description
             now = self._now()
             slow = [one.report for one in roster.live(now) if one.accepted_at is None]

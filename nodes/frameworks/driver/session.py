@@ -29,12 +29,13 @@ from nodes.frameworks.settings import (
 from nodes.frameworks.task import ScriptTask
 from nodes.run import (
     LaunchedPeers,
+    Peers,
+    RunSettings,
     Session,
     describe_changes,
     existing_cluster,
     join_options,
     load_resume,
-    new_cluster,
     non_default_keys,
     plan_peers,
     resume_options,
@@ -50,7 +51,7 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.monitor import RunPage
-from paramserver.peer import BootstrapInfo, Peer, Supervisor
+from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
 from paramserver.training import EVENTS_FILE, RUNS, EventStream, ScriptDriver, ScriptPlan
@@ -100,10 +101,15 @@ class ScriptSession(Session[ScriptPlan]):
             **config.dump(),
         }
         self._project = self._take_project()
-        plan = partial(
-            plan_peers, run=self.result.run, directory=self.directory, script=script, join=join
+        plan = partial(self._plan_peers, join=join)
+        self._connect(self._place(config, plan, script=ScriptCommand.parse(script).find()))
+        if not (self.directory / EVENTS_FILE).exists():
+            self.track_file(self.directory / EVENTS_FILE)
+
+    def _plan_peers(self, settings: RunSettings, join: Sequence[str] | None) -> Peers:
+        peers = plan_peers(
+            settings, self.result.run, self.directory, script=self._script, join=join
         )
-        peers = self._place(config, plan, script=ScriptCommand.parse(script).find())
         options = self._project.worker_options if self._project is not None else []
         commands = {
             name: replace(one, environment={**one.environment, "PYTHONHASHSEED": self._hash_seed})
@@ -112,10 +118,7 @@ class ScriptSession(Session[ScriptPlan]):
         for name in peers.workers:
             arguments = tuple(commands[name].with_options(*options))
             commands[name] = replace(commands[name], arguments=arguments)
-        peers = replace(peers, job=replace(peers.job, commands=commands))
-        self._connect(peers)
-        if not (self.directory / EVENTS_FILE).exists():
-            self.track_file(self.directory / EVENTS_FILE)
+        return replace(peers, job=replace(peers.job, commands=commands))
 
     def _take_project(self) -> DriverProject | None:
         """Take the project's snapshot, unless only the pods' image has the script."""
@@ -133,8 +136,7 @@ class ScriptSession(Session[ScriptPlan]):
     async def _train(self, stream: EventStream, page: RunPage) -> None:
         config, result, launch = self._config, self.result, self._launched
         assert launch is not None
-        launched = launch.peers.workers
-        roster, states = Roster(result.run, launched), StateService(self.directory)
+        states = StateService(self.directory)
         settings = config.model_dump_json()
         setup = ScriptSetup(result.run, settings, self._hash_seed, str(states.folder))
 
@@ -142,24 +144,28 @@ class ScriptSession(Session[ScriptPlan]):
             roster.observe(state)
             stream(state)
 
+        def review(name: str) -> Verdict | None:
+            return roster.review(name)
+
         def on_attempt(driver: ScriptDriver) -> None:
             roster.begin_attempt()
             states.begin_attempt(driver)
 
         async with states, self._cluster(page) as (peer, bootstrap):
             peers = LaunchedPeers(
-                config.cluster, launch, peer, bootstrap, roster.review, own=not self._joined
+                config.cluster, launch, peer, bootstrap, review, own=not self._joined
             )
+            roster = Roster(result.run, peers.workers, peers.preferred_to)
             peer.requests.add(collect_handlers(states))
             service = ScriptService(
-                roster, setup, peer, peers.supervisor, launched, self._show, self._progress
+                roster, setup, peer, peers.supervisor, peers.workers, self._show, self._progress
             )
             page.waits_for = lambda: peers.supervisor.waits_for or "the script to call prepare()"
             files = self._serve_project(peer, states.folder / "files")
             async with peers.running(result), self._awaiting_files(files, peers.supervisor):
                 end = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")
                 try:
-                    description = await service.wait_for_description(launch.peers.min_workers)
+                    description = await service.wait_for_description(lambda: peers.min_workers)
                     plan = self._make_plan(description, peer)
                     async with self._stopping_on_failure(service):
                         await self._drive(
@@ -230,13 +236,12 @@ class ScriptSession(Session[ScriptPlan]):
 
     @contextlib.asynccontextmanager
     async def _cluster(self, page: RunPage) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
-        config, run = self._config, self.result.run
-        assert self._launched is not None
+        config = self._config
         if self._joined:
             async with existing_cluster(config, self._join, page, reachable=True) as peer:
                 yield peer, BootstrapInfo(b"", "")  # the workers' options name the cluster
         else:
-            async with new_cluster(config, run, self._launched.host, page, shared=True) as cluster:
+            async with self._new_cluster(config, page, shared=True) as cluster:
                 yield cluster
 
     def _make_plan(self, description: Description, peer: Peer) -> ScriptPlan:
@@ -289,6 +294,8 @@ class ScriptSession(Session[ScriptPlan]):
 
     def _invitation(self, peer: Peer) -> str:
         """Return the text that tells the user where and how to start another worker."""
+        if self._daemons is not None:
+            return f"with: paramserver runs add-host {self.result.run} HOST"
         cluster, options = self._config.cluster, ["--run", self.result.run]
         shared = self._joined or cluster.secret_file is not None or cluster.insecure
         if shared:

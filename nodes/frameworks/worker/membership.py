@@ -65,8 +65,6 @@ def find_membership(
     if info is not None and info.join:
         join, secret = info.join, info.secret
         config = _in_cluster(config, config.cluster.name)
-        if info.tunneled:
-            config = behind_tunnel(config)
     elif join is not None or zookeeper is not None:
         secret = read_secret(config, join)
     else:
@@ -77,6 +75,8 @@ def find_membership(
         config = without_zookeeper(config)
     # The other peers must be able to reach this peer, because they probe it to notice its death.
     config = reachable_from_cluster(config, secret, join)
+    if info is not None and info.tunneled:
+        config = behind_tunnel(config)
     return Membership(config, me, secret, join, run, lifeline, by_hand=info is None)
 
 

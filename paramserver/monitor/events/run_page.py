@@ -52,13 +52,14 @@ class RunPage:
             self._run = event["run"]
 
     @contextlib.asynccontextmanager
-    async def attach(self, peer: PageHost) -> AsyncIterator[None]:
+    async def attach(self, peer: PageHost, *, prints_url: bool = True) -> AsyncIterator[None]:
         """Show the run on the status page of `peer`; an error in the context marks it as ended."""
         self._config = peer.config
         self._port = int(peer.status_address.rpartition(":")[2])
         self._tokens = peer.status_tokens
         peer.show_run(self.document)
-        announce(f"status page: {page_url(peer.status_address, self._tokens)}")
+        if prints_url:
+            announce(f"status page: {page_url(peer.status_address, self._tokens)}")
         try:
             yield
         except asyncio.CancelledError:

@@ -27,8 +27,8 @@ class BootstrapInfo:
         join: The driver's ``host:port``.
         remote: True if a cluster manager started the peer. The peer then listens on the interface that
             reaches the driver, and exits when the driver is gone.
-        tunneled: True if ``join`` is the local end of a tunnel to the driver. The peer then reaches all
-            others through the driver, and none reaches it, so it cannot be a shard.
+        tunneled: True if no other peer reaches this one, so that it cannot be a shard. If ``join`` is
+            on loopback, it is a tunnel's end, and the peer reaches all others through the driver.
         version: The driver's version of this package.
     """
 

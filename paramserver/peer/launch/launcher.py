@@ -129,19 +129,23 @@ class PeerStatus:
     Attributes:
         state: The peer's state. It is "pending" until the peer's process exists, and while the cluster
             manager is restarting the peer. A peer that has "exited" runs again only if `Launcher.start`
-            is called for it.
+            is called for it. An "absent" peer starts if its host returns, but is not waited for.
         detail: Why it is pending ("Resources"), or why it ended without an exit code ("its node
             died"); may be empty.
         exit_code: The exit code, or minus the signal's number; None if there is none.
         host: The machine that runs or ran it, if known.
         blocked: True if it stays pending until the user acts; ``detail`` says what the user must do.
+        excused: True if it has exited only because its host was cut off, which is no crash.
+        final: True if it has exited, and cannot be started again.
     """
 
-    state: Literal["pending", "running", "exited"]
+    state: Literal["pending", "absent", "running", "exited"]
     detail: str = ""
     exit_code: int | None = None
     host: str | None = None
     blocked: bool = False
+    excused: bool = False
+    final: bool = False
 
     def describe_exit(self) -> str:
         """Describe how the peer ended, as a phrase to follow its name."""

@@ -58,6 +58,7 @@ class Supervisor:
 
     Attributes:
         gone: The peers that will not be restarted, each with the error that ended it.
+        absent: The peers whose hosts are away, and for which the run does not wait.
         replaced: The total number of restarts.
         run_started: Set this when the run has started. Until then, a peer's error fails the run.
         needed: The numbers of workers and of shards that the run needs in order to start or continue.
@@ -82,6 +83,7 @@ class Supervisor:
         self._review = review
         self._recovering_until = -math.inf
         self.gone: dict[str, ParamserverError] = {}
+        self.absent: frozenset[str] = frozenset()
         self.replaced = 0
         self.run_started = False
         self._shards = frozenset(job.commands.keys() - self._workers)
@@ -135,6 +137,11 @@ class Supervisor:
             thread.shutdown(wait=False)
             await asyncio.shield(stopped)
 
+    def add(self, names: Collection[str], workers: Collection[str]) -> None:
+        """Supervise further peers, which the launcher starts by itself. Some are ``workers``."""
+        self._workers = self._workers.union(workers)
+        self._shards = self._shards.union(names) - self._workers
+
     def check(self) -> bool:
         """Return True if the run should keep waiting: peers are queued, or are starting slowly.
 
@@ -149,7 +156,7 @@ class Supervisor:
 
     def is_running(self, name: str) -> bool:
         """Return True if ``name`` is one of the job's peers, and was running at the latest poll."""
-        return name in self._running_since
+        return name in self._running_since and name not in self.absent
 
     def poll(self, now: float) -> None:
         """Poll the cluster manager, and restart the peers whose backoff has expired at ``now``. Blocks.
@@ -166,6 +173,7 @@ class Supervisor:
             self._watch_queue(self._statuses, now)
             return
         self._responding, self._statuses = True, statuses
+        self.absent = frozenset(name for name in statuses if statuses[name].state == "absent")
         for name, status in statuses.items():
             if status.state == "running":
                 is_replacement = name not in self._running_since and self._crashes[name]
@@ -197,10 +205,12 @@ class Supervisor:
         error = peer_error(name, status, output, str(self._job.directory / f"{name}.log"))
         local = not self._bootstrap.remote
         verdict = self._review(name) if self._review is not None else None
-        if verdict == "final":
+        if verdict == "final" or status.final:
             self._running_since.pop(name, None)
             self.gone = {**self.gone, name: error}
             return
+        if status.excused:
+            verdict = "healthy"
         fatal = local or (code and not isinstance(error, TryAgain))
         if fatal and not self.run_started and verdict is None:
             raise error
@@ -228,7 +238,8 @@ class Supervisor:
 
     def _give_up(self, name: str, error: ParamserverError) -> None:
         self.gone = {**self.gone, name: error}  # a copy, because the event loop reads it
-        if not self.run_started and len(self._job.commands) - len(self.gone) < self._job.min_peers:
+        left = (self._workers | self._shards) - self.gone.keys()
+        if not self.run_started and len(left) < self._job.min_peers:
             raise error
 
     def _restart(self, name: str, now: float) -> None:

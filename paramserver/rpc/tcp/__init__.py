@@ -5,7 +5,7 @@ The format of the bytes is defined in `paramserver.rpc.wire`. Start reading at `
     network         implements `paramserver.rpc.network.Network`
     dial            opens a connection
     server          accepts connections
-    gateway         reaches all peers of a machine through one port
+    gateway         reaches all peers of a run through one port
     connection      runs the handshake, and multiplexes requests and replies
     frame_stream    reads and writes frames, applies backpressure, and closes the stream
     liveness        detects dead connections

@@ -1,6 +1,6 @@
-"""Reaches all peers of one machine through a single port, that of its gateway.
+"""Reaches all peers of a run through a single port, that of its gateway.
 
-A run's driver is the gateway to the shards beside it, which listen on arbitrary ports. A firewall or an
+A run's driver is the gateway to its shards, which listen on arbitrary ports. A firewall or an
 SSH tunnel then has to pass only the driver's port. The exchange resembles HTTP's CONNECT:
 
     client                          gateway                      peer
@@ -53,7 +53,7 @@ def _proof(secret: bytes, address: str) -> bytes:
 
 
 class Gateway:
-    """Forwards connections to the peers on this machine.
+    """Forwards connections to the other peers of its cluster.
 
     Args:
         secret: The cluster secret; may be empty.

@@ -153,7 +153,8 @@ class Replicas:
         assert self.plan is not None
         members = [peer for peer in self.plan.members if peer in workers.active]
         deferred = []
-        for peer in self.outside:
+        # The order of the members is the order in which they succeed a lost main worker.
+        for peer in sorted(self.outside, key=lambda one: workers.active[one].is_tunneled):
             readiness = self._readiness(peer, members, is_starting=is_starting)
             if readiness is None:
                 continue

@@ -13,7 +13,7 @@ from pydantic import Field, PlainSerializer, PositiveInt
 from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span
-from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName
+from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName, is_tunneled
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.state.serialization import Peer
@@ -312,6 +312,11 @@ class Worker:
     transient_error: str | None = None
     straggling: str | None = None
     reported_straggling: bool = False
+
+    @property
+    def is_tunneled(self) -> bool:
+        """True if it accepts no connections. That suggests a laptop, which makes a poor main worker."""
+        return is_tunneled(self.host)
 
     @property
     def is_doubtful(self) -> bool:

@@ -149,7 +149,7 @@ class Workers:
     def record_preparing(self, peer: PeerId, activity: str, now: float) -> None:
         """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
         self.last_preparing = now
-        self.preparing = self._live_preparations(now)
+        self.preparing = self.live_preparations(now)
         state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
         state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
         if (elapsed := now - state.first_seen) >= state.notice_after:
@@ -157,7 +157,8 @@ class Workers:
             reason = f"{state.activity} ({elapsed:.0f} s so far)"
             self.journal.record_worker("preparing", peer.name, now, reason)
 
-    def _live_preparations(self, now: float) -> dict[str, Preparation]:
+    def live_preparations(self, now: float) -> dict[str, Preparation]:
+        """Return the workers that have yet to join and still send heartbeats, by name."""
         return {
             name: state
             for name, state in self.preparing.items()
@@ -250,7 +251,7 @@ class Workers:
         """Describe what a run without enabled workers is waiting for; return None if it has any."""
         if self.enabled_count:
             return None
-        for name, state in self._live_preparations(now).items():
+        for name, state in self.live_preparations(now).items():
             return f"a worker: {name} is {state.activity}"
         left = max(self._join_deadline - now, 0.0)
         if self.active:

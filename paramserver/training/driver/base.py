@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
@@ -101,6 +102,7 @@ class BaseDriver(ABC):
         self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
         kinds = plan.resume.checkpoint.run.get("kinds", ()) if plan.resume is not None else ()
         self._device_kinds = frozenset(kinds)
+        self._submitted_minimums = (spec.min_workers, spec.min_shards)
         self._stop_reason: str | None = None
         self._stop_timeout: asyncio.Timeout | None = None
         self._long_poll: asyncio.Timeout | None = None  # lets `stop` interrupt it
@@ -127,7 +129,7 @@ class BaseDriver(ABC):
         return driver
 
     def require_peers(self, *, workers: int, shards: int) -> None:
-        """Set how many workers and shards the attempt waits for before it starts."""
+        """Set how many workers and shards the attempt waits for, even if it is already waiting."""
         peers = {"workers": workers, "min_workers": workers, "min_shards": shards}
         self._spec = self._spec.model_copy(update=peers)
 
@@ -273,7 +275,19 @@ class BaseDriver(ABC):
                 if not remaining:
                     raise
         self._spec = spec
+        self._submitted_minimums = (spec.min_workers, spec.min_shards)
         await self._begin_attempt()
+
+    async def _update_minimums(self) -> None:
+        """Tell the leader if a queued run no longer waits for the peers that it was submitted with."""
+        spec = self._spec
+        minimums = (spec.min_workers, spec.min_shards)
+        if minimums != self._submitted_minimums and self._peer.view.map.queued(spec.name):
+            records = self._peer.coordinator.records
+            document, _ = await read_submitted(records, spec.name)
+            with contextlib.suppress(BadVersion):  # the next call tries again
+                await records.replace_config(spec.name, spec.model_dump(mode="json"), document)
+                self._submitted_minimums = minimums
 
     async def _choose_attempt(self, previous: RunSpec | None) -> RunSpec:
         """Return the specification to submit, given the one that is in the coordinator."""
@@ -359,6 +373,7 @@ class BaseDriver(ABC):
                     await probe_shards(self._peer, self._spec)
             except SCHEDULER_UNAVAILABLE as error:
                 await self._resubmit_if_wiped()
+                await self._update_minimums()
                 await raise_outcome(self._peer, self._spec)
                 failing_since = self._record_failure(failing_since, error)
                 await self._peer.maps.wait_for_newer(self._peer.view.map.revision, 0.2)

@@ -252,7 +252,7 @@ def test_late_host_joins_and_neither_a_cut_link_nor_a_killed_driver_leaves_a_pro
                     assert secret not in " ".join([*words, *process.environ().values()])
             late.cut_link()
             running.wait_until(lambda: not late.processes(), 20 + 30)
-            network.hosts[0].peers()["peer-0"].suspend()
+            network.hosts[0].peers()["host1-peer-0"].suspend()
             driver(running).kill()
             wait_for(lambda: not network.leftovers(), network.leftovers, 30)
 
@@ -263,5 +263,5 @@ def test_search_spreads_its_trials_over_the_hosts(tmp_path: Path) -> None:
     search += ["--device", "numpy", "--peers", "1", "--parallel", "2"]
     with open_ssh() as network, start(network, tmp_path, [*search, *network.options]) as running:
         assert running.finish(START_TIMEOUT)[0] == 0, running.stderr
-        logs = "".join(log.read_text() for log in tmp_path.rglob("peer-0.log"))
+        logs = "".join(log.read_text() for log in tmp_path.rglob("host1-peer-0.log"))
         assert all(f"listening on {host.address}" in logs for host in network.hosts)

@@ -263,7 +263,14 @@ def _choose_founder(run: ScriptRun, arrived: list[Worker], now: float) -> Worker
         for worker in arrived:
             run.evict(worker.id, RESTARTING, now, cause="restarting")
         return None
-    return min(preferred or able, key=lambda w: (w.is_doubtful, not progress[w.id].near_driver))
+    founder = min(
+        preferred or able,
+        key=lambda w: (w.is_doubtful, not progress[w.id].near_driver, w.is_tunneled),
+    )
+    is_early = now - arrived[0].joined_at < spec.timeout
+    if founder.is_tunneled and is_early and run.workers.live_preparations(now):
+        return None
+    return founder
 
 
 def _evict_joiners(run: ScriptRun, reason: str, now: float) -> None:

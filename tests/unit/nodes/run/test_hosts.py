@@ -3,13 +3,15 @@
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from nodes.frameworks.settings import load_script_config
-from nodes.run.hosts import place_peers
+from nodes.run.hosts import place_on_daemons, place_peers
 from nodes.run.options import resume_options
-from nodes.run.peers import Peers, plan_peers
+from nodes.run.peers import Daemons, Peers, plan_peers
+from paramserver.errors import UserError
 from paramserver.peer import Packages, SurveyedHost
 from tests.harness.command import run_in_process
 
@@ -32,7 +34,8 @@ def workers(peers: Peers) -> list[tuple[str | None, ...]]:
     job, variables = peers.job, ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")
     return [
         (job.hosts.placement[name], *map(job.commands[name].environment.get, variables))
-        for name in sorted(peers.workers)
+        for name in job.commands
+        if name in peers.workers
     ]
 
 
@@ -79,6 +82,40 @@ def test_shards_stay_with_the_driver_unless_all_hosts_reach_one_address(driver: 
     assert [peers.job.hosts.placement[name] for name in peers.shards] == ["localhost"]
 
 
+def place_hosted(others: list[SurveyedHost], *sets: str, script: bool) -> Peers:
+    plan = partial(plan_peers, run="run", directory=Path(), script=["a.py"] * script)
+    daemons = Daemons([replace(SMALL, address="10.0.0.2"), *others], "10.0.0.2", mock.AsyncMock())
+    settings = load_script_config(sets, {"launch.on": "ssh"})
+    return place_on_daemons(settings, plan, daemons, script=script)
+
+
+@pytest.mark.parametrize(("script", "shard"), [(False, "small-peer-0"), (True, "small-shard-0")])
+def test_the_users_machine_gets_only_workers(script: bool, shard: str) -> None:
+    laptop = SurveyedHost("localhost", True, 2)
+    peers = place_hosted([laptop], script=script)
+    assert (peers.shards, peers.min_shards, peers.min_workers) == ({shard}, 1, 2)
+    assert not peers.plan_host(laptop).shards
+
+
+def test_a_late_host_gets_workers_for_its_gpus_within_the_users_number() -> None:
+    late = replace(BIG, name="down", address="10.0.0.3")
+    added = place_hosted([DOWN], script=True).plan_host(late)
+    assert workers(added) == [("down", "2", "8"), ("down", "3", "8")]
+    assert list(added.job.commands) == ["down-shard-2", "down-worker-2", "down-worker-3"]
+    limited = place_hosted([DOWN], "cluster.peers=2", script=True)
+    assert len(limited.plan_host(late).workers) == 1
+    assert len(limited.plan_host(replace(late, name="ssh://me@new:22")).workers) == 2
+
+
+@pytest.mark.parametrize("script", [False, True])
+def test_the_user_chooses_a_hosts_gpus(script: bool) -> None:
+    peers = place([BIG, DOWN], 'launch.ssh.gpus=["big=3", "down=1"]', script=script)
+    assert workers(peers) == [("big", "3", "16"), ("down", "1", None)]
+    for choice, cause in (("big=0", "big has no GPU 0"), ("bug=2", "bug is not among")):
+        with pytest.raises(UserError, match=cause):
+            place([BIG], f'launch.ssh.gpus=["{choice}"]', script=script)
+
+
 def test_resume_command_names_the_hosts() -> None:
     hosts = "a,me@10.0.0.7,ssh://me@b:2222,fe80::1"
     settings = load_script_config([], {"launch.on": "ssh", "launch.ssh.hosts": hosts})
@@ -89,6 +126,8 @@ def test_resume_command_names_the_hosts() -> None:
     ("options", "cause"),
     [
         ("--on ssh", "needs --hosts"),
+        ("--host-gpus a=0", "needs --on ssh"),
+        ("--on ssh --hosts a --host-gpus 0,1", "gpu-box=0,2"),
         ("--hosts a", "needs --on ssh"),
         ("--on ssh --hosts=-oProxyCommand=id", "not a host"),
         ("--on ssh --hosts=me@-v", "not a host"),

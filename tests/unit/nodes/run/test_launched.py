@@ -17,7 +17,8 @@ def test_min_workers_applies_in_an_existing_cluster(least: int, own: bool, await
     launch.peers.configure_mock(min_workers=2, min_shards=1)
     cluster = ClusterConfig(workers=2, min_workers=least)
     with mock.patch(
-        "nodes.run.launched.Supervisor", return_value=mock.Mock(gone={}, run_started=False)
+        "nodes.run.launched.Supervisor",
+        return_value=mock.Mock(gone={}, absent=(), run_started=False),
     ):
         peers = LaunchedPeers(cluster, launch, mock.MagicMock(), mock.Mock(remote=own), own=own)
     peers.spec(plan)

@@ -1,0 +1,67 @@
+"""A driver on a host trains on the real peers that its daemons start, while hosts come and go."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from nodes.builtin.driver.session import TrainingSession
+from paramserver.base import cancel_and_wait
+from paramserver.monitor import ProgressDisplay
+from paramserver.peer import LOOPBACK, SurveyedHost
+from paramserver.peer.daemon import launcher
+from paramserver.peer.daemon.messages import DriverEndpoint
+from paramserver.peer.daemon.peers import run_peers
+from paramserver.training import Event, Result
+from tests.harness.cluster import recipe_of, until
+from tests.harness.process import THROTTLED_ENV
+
+
+@pytest.mark.usefixtures("no_orphans")
+async def test_run_starts_without_a_dead_host_and_others_come_and_go(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launcher, "ABSENT_AFTER", 2.0)
+    for name, value in THROTTLED_ENV.items():
+        monkeypatch.setenv(name, value)
+    box, dead, added = (SurveyedHost(name, True, 1, address=LOOPBACK) for name in "abc")
+    laptop = SurveyedHost("localhost", True, 1)
+    recipe = recipe_of(
+        launch__on="ssh", cluster__peers=3, train__epochs=100_000, device__select="numpy"
+    )
+    endpoints: asyncio.Queue[DriverEndpoint] = asyncio.Queue()
+    workers: list[str] = []
+
+    def observe(event: Event) -> None:
+        if event["kind"] == "progress":
+            workers[:] = sorted(event["run"]["workers"])
+
+    def start(host: SurveyedHost, leaving: asyncio.Event) -> asyncio.Task[None]:
+        return group.create_task(run_peers(endpoint, host, tmp_path, recipe.cluster, None, leaving))
+
+    with TrainingSession(Result("run", "test"), output=tmp_path / "run") as session:
+        session.use_daemons([laptop, box, dead], box.name, LOOPBACK, {}, endpoints.put)
+        session.prepare(recipe)
+        async with asyncio.TaskGroup() as group:
+            training = group.create_task(session.run(ProgressDisplay(), observe))
+            endpoint = await endpoints.get()
+            staying = start(box, asyncio.Event())
+            awake = start(laptop, asyncio.Event())
+            await until(lambda: workers == ["a-peer-0", "localhost-peer-1"], 60)
+
+            await cancel_and_wait(awake)
+            leaving = asyncio.Event()
+            visiting = start(added, leaving)
+            await until(lambda: workers == ["a-peer-0", "c-peer-3"], 60)
+            leaving.set()
+            await visiting
+            await until(lambda: workers == ["a-peer-0"], 60)
+
+            session.stop("the test is over")
+            await training
+            await cancel_and_wait(staying)
+    result = session.result
+    assert (result.status, result.restarts, result.replaced_peers) == ("stopped", 0, 0)
+    assert "(roles: worker)" in (tmp_path / "run/localhost-peer-1.log").read_text()
