@@ -13,7 +13,7 @@ Start reading at `peer`.
     neighbors       finds the members to which a driver may forward connections
     watchdog        ends a peer whose coordinator or driver is gone for good
     limits          finds the process's memory limit, and raises its limit on open files
-    driver_process  runs the driver of a detached run as a child of a shard
+    driver_process  runs the driver of a detached run as a child of a shard or of a daemon
     daemon/         keeps a run over SSH going on its hosts, and moves its driver if a host is lost
     launch/         starts and supervises the peers of a run, locally or on a cluster manager
 """
@@ -26,6 +26,12 @@ if TYPE_CHECKING:
     from paramserver.peer.daemon.failover import Failover, Membership
     from paramserver.peer.daemon.launcher import DaemonLauncher
     from paramserver.peer.driver_process import DriverJob, run_driver_process
+    from paramserver.peer.driver_process import (
+        DriverJob,
+        HostedJob,
+        run_driver_process,
+        run_hosted_driver,
+    )
     from paramserver.peer.launch.bootstrap import BootstrapInfo
     from paramserver.peer.launch.children import gpu_environment, partition_cores
     from paramserver.peer.launch.foreground import run_together

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
         CHECKPOINT_PREFIX,
         MANIFEST_FILE,
         Claim,
+        RETURNED_PREFIX,
         RunState,
         StoredRun,
         Submission,

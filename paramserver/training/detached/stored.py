@@ -86,7 +86,11 @@ MANIFEST_FILE = f"{CHECKPOINT_PREFIX}manifest.json"
 
 Among a run's outputs, this file is a copy of the run's newest manifest.
 """
-RelativePath = Annotated[str, Field(pattern=rf"^(data/|{CHECKPOINT_PREFIX})?{_LEVEL}$")]
+RETURNED_PREFIX = "returned/"
+"""The prefix of the outputs into which the files that a script has written are packed."""
+RelativePath = Annotated[
+    str, Field(pattern=rf"^(data/|{CHECKPOINT_PREFIX}|{RETURNED_PREFIX})?{_LEVEL}$")
+]
 """A relative path that cannot leave its directory."""
 Text = Annotated[str, AfterValidator(lambda text: text[:MAX_ERROR_CHARS])]
 
@@ -132,6 +136,8 @@ class RunState(FrozenModel):
         loss: The training loss.
         checkpoint: The name of its newest checkpoint.
         failures: The number of drivers that have crashed or given up since the newest checkpoint.
+        microbatches: The microbatches per step with which it has started on its own hosts. They
+            affect rounding, so a driver that has no checkpoint and fewer hosts must keep them.
     """
 
     run: RunName
@@ -152,6 +158,7 @@ class RunState(FrozenModel):
     loss: float | None = None
     checkpoint: Text | None = None
     failures: int = 0
+    microbatches: int | None = None
 
     @property
     def ended(self) -> bool:

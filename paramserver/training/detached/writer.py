@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import logging
 import math
 import os
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from paramserver.base import PauseAwareClock, cancel_and_wait, open_atomic
+from paramserver.base import PauseAwareClock, cancel_and_wait, content_hash, open_atomic
 from paramserver.checkpoint import (
     BEST_FILE,
     MODEL_FILE,
@@ -35,13 +37,13 @@ from paramserver.training.detached.messages import Part
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
     PART_BYTES,
+    RETURNED_PREFIX,
     Index,
     RunState,
     StoredRun,
     part_of,
 )
 from paramserver.training.driver.ownership import withdraw
-from paramserver.training.events import EVENTS_FILE
 from paramserver.training.result import RESULT_FILE, Result
 
 log = logging.getLogger(__name__)
@@ -55,7 +57,9 @@ LOG_FILE = "driver-{}.log"
 """The output of the driver of a tenure."""
 PROGRESS_FILE = "progress.json"
 """The run's latest status, from which a watcher draws its progress bar."""
-RUNNING_FILES = (PROGRESS_FILE, LOG_FILE.format("*"), "*.toml", EVENTS_FILE, BEST_FILE)
+GROWING_FILES = ("*.log", "*.jsonl")
+"""The files of a run's directory to which their writers only append."""
+RUNNING_FILES = (PROGRESS_FILE, *GROWING_FILES, "*.toml", BEST_FILE)
 FINAL_FILES = (MODEL_FILE, RESULT_FILE)
 RETRIED_EXIT_CODES = (NotReady.exit_code, TryAgain.exit_code)
 """The exit codes of all failures that another driver, or a later try, may not meet."""
@@ -95,12 +99,15 @@ class RunWriter:
         directory: The run's local directory.
         transferred: A progress counter that grows whenever part of a file is read or written.
         log: The run's checkpoints, which are written straight to the storage.
+        returned: The stored files with the `RETURNED_PREFIX`, which are not in the directory.
     """
 
     def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
         self.stored, self.state, self.directory = stored, state, directory
         self.transferred = 0
         self.log = stored.log(state)
+        self.returned: Mapping[str, tuple[Part, ...]] = {}
+        self._writing = threading.RLock()
         self._files: Mapping[str, tuple[Part, ...]] = {}
         self._parts: dict[str, Part] = {}  # by digest: those that are known to be stored
         self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
@@ -126,10 +133,37 @@ class RunWriter:
         self.log.take_over()
         with _skipping_damage():
             self._files = self.stored.read_index(self.state)
+        self.returned = {
+            name: parts for name, parts in self._files.items() if name.startswith(RETURNED_PREFIX)
+        }
         for name, parts in self._files.items():
             with _skipping_damage():
-                self.download({name: parts} if name != MANIFEST_FILE else {})
+                if name != MANIFEST_FILE and name not in self.returned:
+                    self.download({name: parts})
                 self._parts |= {part.digest: part for part in parts}
+
+    def replace_returned(self, files: Mapping[str, Callable[[], bytes] | None]) -> None:
+        """Replace all of `returned` at once, and store a state that lists them; raises like `sync`.
+
+        A script's checkpoint is committed only after its earlier files have arrived here. So a
+        successor never finds a checkpoint without them, even if this driver dies before its next
+        periodic `sync`.
+
+        Args:
+            files: For each name, a function that returns the content, or None if that is unchanged.
+        """
+        with self._writing:
+            previous = self.returned
+            returned = {name: previous.get(name, ()) for name in files}
+            for name, read in files.items():
+                if read is not None:
+                    returned[name] = self._extend(io.BytesIO(read()), returned[name], 0)
+            self.returned = returned
+            try:
+                self.sync({})
+            except BaseException:
+                self.returned = previous
+                raise
 
     def sync(self, changes: Mapping[str, object], *, final: bool = False) -> None:
         """Upload the changed files, and then apply ``changes`` to the state.
@@ -138,7 +172,12 @@ class RunWriter:
             LockLost: Another driver has taken over.
             StorageFailed: The storage is full or unreachable; it still has the previous state.
         """
+        with self._writing:
+            self._sync(changes, final=final)
+
+    def _sync(self, changes: Mapping[str, object], *, final: bool) -> None:
         self.stored.check_tenure(self.state.tenure)
+        newest = self.log.newest  # first, so that the files are at least as new as this checkpoint
         patterns = (*RUNNING_FILES, *(FINAL_FILES if final else ()))
         with contextlib.ExitStack() as stack:
             opened = {}
@@ -146,8 +185,9 @@ class RunWriter:
                 with contextlib.suppress(FileNotFoundError):
                     opened[path.name] = stack.enter_context(path.open("rb"))
             files = {name: self._upload(name, file) for name, file in opened.items()}
+        files.update(self.returned)
         state = self.state.updated(**changes)
-        if (newest := self.log.newest) is not None and newest.folder != state.checkpoint:
+        if newest is not None and newest.folder != state.checkpoint:
             files[MANIFEST_FILE] = (self._write(encode_manifest(newest)),)
             state = state.updated(checkpoint=newest.folder, failures=0)
         elif MANIFEST_FILE in self._files:
@@ -157,7 +197,8 @@ class RunWriter:
         if state == self.state:
             return
         self.stored.write_state(state)
-        self.state, self._files = state, files
+        self.state = state
+        self._files = files
         used = [*filter(None, [state.index]), *(part for one in files.values() for part in one)]
         self._parts = {part.digest: part for part in used}
         self._seen = {name: self._seen[name] for name in opened}
@@ -167,10 +208,37 @@ class RunWriter:
     def _upload(self, name: str, file: BinaryIO) -> tuple[Part, ...]:
         status = os.fstat(file.fileno())
         identity = status.st_ino, status.st_size, status.st_mtime_ns
-        if name not in self._seen or self._seen[name][0] != identity:
-            pieces = iter(partial(file.read, PART_BYTES), b"")
-            self._seen[name] = identity, tuple(map(self._write, pieces))
-        return self._seen[name][1]
+        seen, parts = self._seen.get(name, ((), self._files.get(name, ())))
+        if seen != identity:
+            trusted = 0
+            if not any(map(Path(name).match, GROWING_FILES)):
+                parts = ()
+            elif seen and seen[0] == status.st_ino and seen[1] < status.st_size:
+                trusted = max(len(parts) - 1, 0)  # an incomplete last line may have been replaced
+            parts = self._extend(file, parts, trusted)
+            self._seen[name] = (identity, parts)
+        return parts
+
+    def _extend(self, file: BinaryIO, previous: tuple[Part, ...], trusted: int) -> tuple[Part, ...]:
+        """Store a file, and keep those of its ``previous`` parts with which it still begins.
+
+        The first ``trusted`` of them are not compared. The new tail absorbs each last part that is
+        less than twice as large, so a log that grows by single lines has only logarithmically many
+        small parts. For example, 100 new bytes turn the parts (900, 200, 100) into (900, 400).
+        """
+        size = file.seek(0, os.SEEK_END)
+        kept = list(previous[:trusted])
+        offset = file.seek(sum(part.size for part in kept))
+        for part in previous[trusted:]:
+            if part.digest not in self._parts or content_hash(file.read(part.size)) != part.digest:
+                break
+            kept.append(self._parts[part.digest])
+            offset += part.size
+        while kept and kept[-1].size < min(2 * (size - offset), PART_BYTES // 2):
+            offset -= kept.pop().size
+        file.seek(offset)
+        pieces = (file.read(min(PART_BYTES, size - at)) for at in range(offset, size, PART_BYTES))
+        return (*kept, *map(self._write, filter(None, pieces)))
 
     def _write(self, content: bytes) -> Part:
         part = part_of(content, self.state.tenure)
@@ -196,7 +264,9 @@ class StoredDriver:
     Clients read the run's progress and outcome from there, and a later driver continues from there.
 
     Args:
-        peer: The driver's running peer.
+        peer: The driver's running peer in a standing cluster. It is None if the run starts its own
+            cluster. Whatever would end a local run then ends this one, because it has already had
+            the same restarts.
         writer: The run in the storage.
         result: The run's result, which training updates.
         stop: Stops training gracefully, given the reason. If it returns False, it is called again
@@ -204,13 +274,19 @@ class StoredDriver:
         waits_for: Describes what the run waits for.
     """
 
-    peer: PeerContext
+    peer: PeerContext | None
     writer: RunWriter
     result: Result
     stop: Callable[[str], bool]
     waits_for: Callable[[], str | None]
 
     _stopping: bool = field(default=False, init=False)
+    _handing_over: bool = field(default=False, init=False)
+
+    def hand_over(self) -> None:
+        """Stop gracefully, with a checkpoint, and leave the run to the next driver."""
+        self._handing_over = True
+        self._stopping = self._stopping or self.stop("its driver is leaving")
 
     async def run(self, train: Callable[[], Awaitable[object]]) -> None:
         """Restore the directory, ``train`` in it, store the outcome, and withdraw the run.
@@ -241,6 +317,8 @@ class StoredDriver:
         elif error is not None:
             raise error
         transient = code in RETRIED_EXIT_CODES or result.status == "stopped"
+        if self.peer is None and not self._handing_over:
+            transient = False
         if transient and not await self._call(writer.stored.stop_requested):
             reason = result.error or result.stopped_because
             log.warning("leaving the run to the next driver: %s", reason)
@@ -253,11 +331,14 @@ class StoredDriver:
             await self._store({**outcome, "cause": result.cause, "waits_for": None}, final=True)
         # The run is withdrawn last. If this driver died before it had stored the outcome, its successor
         # could still save the model from the shards.
-        await withdraw(self.peer, result.run, writer.state.tenure)
+        if self.peer is not None:
+            await withdraw(self.peer, result.run, writer.state.tenure)
 
     async def _sync_until(self, training: asyncio.Future[object]) -> None:
         failing = False
         while not (await asyncio.wait({training}, timeout=SYNC_INTERVAL))[0]:
+            if self._handing_over:
+                self.hand_over()  # it may have been too early to stop
             try:
                 if not self._stopping and await self._call(self.writer.stored.stop_requested):
                     self._stopping = self.stop("`paramserver runs stop`")

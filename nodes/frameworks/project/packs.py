@@ -1,0 +1,62 @@
+"""Groups the blobs of many files into *packs*, which are the files of a stored run. No I/O.
+
+Each stored file costs a request and a synced write, which 20,000 small files could not afford. A pack
+is the concatenation of consecutive blobs. The list of files determines the packs, so they need no index.
+
+Whether a blob begins a pack depends on its file's path and on its own size, and not on the sizes of
+all earlier files. Editing ``train.py`` therefore changes only the packs next to it, and the host
+already has the others. A pack is named after the place of its first blob, so a growing log stays in
+one stored file, of which only the new tail is sent.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+
+from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, blob_sizes
+from paramserver.base import content_hash
+
+PACK_BYTES = 256 << 10
+"""The mean size of a pack of small blobs. A larger blob has a pack to itself."""
+
+Pack = list[tuple[str, int]]
+"""The digests and sizes of a pack's blobs."""
+
+
+def plan_packs(files: Mapping[str, FileVersion | None], prefix: str) -> dict[str, Pack]:
+    """Return the packs that hold ``files``, by their names, which start with ``prefix``."""
+    packs: dict[str, Pack] = {}
+    pack: Pack = []
+    room = 0
+    for path in sorted(files):
+        for index, (digest, size) in enumerate(blob_sizes([files[path]]).items()):
+            place = content_hash(os.fsencode(f"{path} {index}"))[:32]
+            if size > room or int(place, 16) % PACK_BYTES < size:
+                pack = []
+                packs[prefix + place] = pack
+                room = BLOB_BYTES if size < PACK_BYTES else size
+            pack.append((digest, size))
+            room -= size
+    return packs
+
+
+def join_pack(pack: Pack, read: Callable[[str], bytes]) -> bytes:
+    """Return a pack's content; ``read`` returns a blob, given its digest."""
+    return b"".join(read(digest) for digest, _ in pack)
+
+
+def unpack(
+    packs: Mapping[str, Pack],
+    read: Callable[[str], bytes],
+    wanted: Mapping[str, int],
+    keep: Callable[[memoryview], object],
+) -> None:
+    """Pass the ``wanted`` blobs to ``keep``; ``read`` returns a pack's content, given its name."""
+    for name, pack in packs.items():
+        if any(digest in wanted for digest, _ in pack):
+            content = memoryview(read(name))
+            for digest, size in pack:
+                if digest in wanted:
+                    keep(content[:size])
+                content = content[size:]
