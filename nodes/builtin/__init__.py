@@ -36,7 +36,6 @@ if TYPE_CHECKING:
         download_run,
         read_result,
     )
-    from nodes.builtin.driver.detached.successor import SuccessorSession
     from nodes.builtin.driver.feed import FileFeed
     from nodes.builtin.driver.resume import (
         match_recipe,

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from nodes.frameworks.check.session import CheckSession
     from nodes.frameworks.command import ScriptCommand
     from nodes.frameworks.driver.session import ScriptSession
+    from nodes.frameworks.project.receiver import FileReceiver
     from nodes.frameworks.settings import check_same_script, load_script_config, script_hash
     from nodes.frameworks.task import export_script_model
     from nodes.frameworks.worker.membership import find_membership

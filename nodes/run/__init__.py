@@ -37,7 +37,18 @@ if TYPE_CHECKING:
         private_cache,
     )
     from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun
+    from nodes.run.detached.inputs import (
+        DATA_PREFIX,
+        InputFiles,
+        RunInputs,
+        StoredInputs,
+        checkpoint_files,
+        inputs_for_hosts,
+        submit,
+    )
     from nodes.run.detached.output import DriverOutput
+    from nodes.run.detached.process import drive_on_host, run_driver
+    from nodes.run.detached.successor import Successor
     from nodes.run.joined import existing_cluster
     from nodes.run.launched import LaunchedPeers, driver_config
     from nodes.run.locations import (

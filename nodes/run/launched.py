@@ -219,10 +219,15 @@ class LaunchedPeers:
             self.begin_attempt(self._driver)
         return self.supervisor.check()
 
-    def spec(self, plan: BasePlan[RunSpec]) -> RunSpec:
-        """Return the run's specification, which lets it start once enough of its peers have joined."""
+    def spec(self, plan: BasePlan[RunSpec], microbatches: int | None = None) -> RunSpec:
+        """Return the run's specification, which lets it start once enough of its peers have joined.
+
+        ``microbatches`` is the number with which an earlier driver has started the run, if any.
+        """
         least = max(self._min_workers, self._awaited)
-        build = partial(plan.spec, min_workers=least, min_shards=self._min_shards)
+        build = partial(
+            plan.spec, min_workers=least, min_shards=self._min_shards, microbatches=microbatches
+        )
         spec = build(workers=least)
         # A fixed number of microbatches must leave one for each peer that may come.
         return (

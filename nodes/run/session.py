@@ -355,6 +355,9 @@ class Session(ABC, Generic[P]):
         if self._page is not None:
             self._page.linger(seconds)
 
+    async def _launched_spec(self, peers: LaunchedPeers, plan: P) -> RunSpec:
+        return peers.spec(plan)
+
     async def _drive(
         self,
         driver_class: type[D],
@@ -402,7 +405,7 @@ class Session(ABC, Generic[P]):
             self.result.peers = sum(bool(one.roles) and not one.leaving for one in members)
             driver = driver_class(plan, spec, peer, self.directory, on_state)
         else:
-            spec = peers.spec(plan)
+            spec = await self._launched_spec(peers, plan)
             driver = driver_class(plan, spec, peer, self.directory, on_state, peers.check)
         await drive(driver, self.result, on_attempt, restarts=settings.train.max_restarts)
 

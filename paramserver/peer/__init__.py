@@ -25,7 +25,6 @@ from paramserver.base.exports import lazy_exports
 if TYPE_CHECKING:
     from paramserver.peer.daemon.failover import Failover, Membership
     from paramserver.peer.daemon.launcher import DaemonLauncher
-    from paramserver.peer.driver_process import DriverJob, run_driver_process
     from paramserver.peer.driver_process import (
         DriverJob,
         HostedJob,

@@ -108,7 +108,7 @@ async def run_hosted_driver(
             output = job.directory / LOG_FILE.format(job.state.tenure)
             with _started(job.module, job, output) as child:
                 await asyncio.to_thread(child.send_bootstrap, lines)  # they may fill the pipe
-                while (code := child.process.poll()) is None:
+                while (code := child.process.poll()) is None:  # noqa: ASYNC110
                     await asyncio.sleep(POLL_INTERVAL)
                 return _describe_exit(child, code, "the driver")
     except OSError as error:

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from paramserver.training.detached.stored import (
         CHECKPOINT_PREFIX,
         MANIFEST_FILE,
-        Claim,
         RETURNED_PREFIX,
+        Claim,
         RunState,
         StoredRun,
         Submission,
@@ -100,7 +100,7 @@ if TYPE_CHECKING:
         Task,
         Transfers,
     )
-    from paramserver.training.transfer import OnProgress, Pending, RangedTransfer
+    from paramserver.training.transfer import MAX_REQUESTS, OnProgress, Pending, RangedTransfer
     from paramserver.training.worker.diloco import CALL_SECONDS
     from paramserver.training.worker.role import WorkerRole
 else:

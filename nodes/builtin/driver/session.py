@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -52,6 +54,7 @@ from paramserver_kernels.operating_system import allowed_cores
 
 if TYPE_CHECKING:
     from nodes.builtin.driver.feed import FileFeed
+    from nodes.run import RunInputs
     from paramserver.monitor import RunPage
     from paramserver_kernels.engine.device_info import DeviceInfo
 
@@ -185,6 +188,32 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         _publish(plan.task.dataset, recipe.cluster.shared_cache)
         run_loop(submit_detached(plan, self._join))
         self.result.status, self.result.settings = "detached", recipe.dump()
+
+    @contextlib.contextmanager
+    def inputs(self, recipe: Recipe, dataset: Dataset | None = None) -> Iterator[RunInputs]:
+        """Load the data unless it is given, and yield what a driver on another machine needs. Blocks.
+
+        Raises:
+            UserError: The settings, the data, the model or the checkpoint are invalid.
+        """
+        from nodes.builtin.driver.detached.submitting import DRIVER_MODULE, recipe_files
+        from nodes.run import RunInputs, inputs_for_hosts
+
+        joins = self._joins(recipe)
+        if not joins:  # mistakes are reported here, and not on a host
+            plan_peers(recipe, self.result.run, self.directory)
+        plan = self._build_plan(self._load_task(recipe, None, dataset), None)
+        plan.spec(workers=1, min_workers=1, min_shards=1)
+        self.result.settings = recipe.dump()
+        if self._checkpoint is None:
+            self._write_recipe(recipe)
+        with recipe_files(plan) as files:
+            if joins:
+                _publish(plan.task.dataset, recipe.cluster.shared_cache)
+                yield RunInputs(recipe.dump(), files, DRIVER_MODULE)
+            else:
+                yield inputs_for_hosts(recipe, files, DRIVER_MODULE, self.directory)
+        self._directory.keep()
 
     def _write_recipe(self, recipe: Recipe) -> None:
         """Save the explicitly set keys as the run's recipe file, unless the user wrote that file."""

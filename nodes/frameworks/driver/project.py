@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,6 +20,7 @@ class DriverProject:
         script: The script's path, or ``-m`` and its module, and then its arguments.
         output: A directory that outlasts the run, for diverted files.
         resumed: The directory of the run that is resumed, if any.
+        private: If the driver will be on another machine, the directory for a `FileReceiver`.
 
     Attributes:
         snapshot: The snapshot.
@@ -32,18 +32,26 @@ class DriverProject:
     """
 
     def __init__(
-        self, config: ScriptConfig, script: Sequence[str], output: Path, resumed: Path | None
+        self,
+        config: ScriptConfig,
+        script: Sequence[str],
+        output: Path,
+        resumed: Path | None,
+        private: Path | None = None,
     ) -> None:
         started_ns = time.time_ns()
         returned = returned_earlier(resumed) if resumed is not None else {}
         self.snapshot = take_snapshot(config, script, output, returned)
         self.destination: Destination | None = None
-        self.worker_options = ["--snapshot", self.snapshot.digest]
+        self.worker_options = self.snapshot.worker_options(in_place=config.works_in_place)
+        if private is not None:
+            from nodes.frameworks.project.receiver import expect_files  # slow to import
+
+            expect_files(private, self.snapshot.manifest, output, returned, started_ns)
         if config.works_in_place:
             return
         manifest = self.snapshot.manifest
         self.destination = Destination(manifest, output, returned, started_ns)
-        self.worker_options += ["--copy", secrets.token_hex(8)]
         size = format_bytes(sum(file.size for file in manifest.files.values()))
         echo(
             f"the workers get {pluralize(len(manifest.files), 'file')} ({size}) of {manifest.root}"

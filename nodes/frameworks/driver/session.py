@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import shlex
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import Description
@@ -54,13 +56,23 @@ from paramserver.monitor import RunPage
 from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
-from paramserver.training import EVENTS_FILE, RUNS, EventStream, ScriptDriver, ScriptPlan
+from paramserver.training import EVENTS_FILE, RUNS, EventStream, Resume, ScriptDriver, ScriptPlan
+
+if TYPE_CHECKING:
+    from nodes.frameworks.project.stored import StoredProject
+    from nodes.run import RunInputs
 
 log = logging.getLogger(__name__)
+
+DRIVER_MODULE = "nodes.frameworks.driver.successor"
+SCRIPT_INPUT = "script.json"
+"""The submitted file with the script's name, command and hash seed."""
 
 
 class ScriptSession(Session[ScriptPlan]):
     """The driver's session for the run of a script. The arguments are those of `Session`."""
+
+    _project: DriverProject | StoredProject | None
 
     def prepare(
         self, config: ScriptConfig, script: Sequence[str], show: Callable[[Line], None]
@@ -76,10 +88,8 @@ class ScriptSession(Session[ScriptPlan]):
             UserError: The script does not exist, or the checkpoint is corrupt.
             NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
-        self._config, self._script, self._show = config, script, show
-        if (saved := self._checkpoint) is not None and STATE_FILE not in saved.manifest.opaque:
-            raise BadCheckpoint(f"checkpoint {saved.directory} has no {STATE_FILE}")
-        self._hash_seed = hash_seed(saved)
+        self._show = show
+        self._describe(config, script)
         parameters = {
             "script": shlex.join(script),
             "mode": config.mode,
@@ -95,11 +105,6 @@ class ScriptSession(Session[ScriptPlan]):
                 )
             config = self._config = config.model_copy(update={"cluster": cluster})
         join = to_options({"--join": self._join}) if self._joined else None
-        self.result.settings = {
-            "script": list(script),
-            "script_hash": script_hash(script),
-            **config.dump(),
-        }
         self._project = self._take_project()
         plan = partial(self._plan_peers, join=join)
         self._connect(self._place(config, plan, script=ScriptCommand.parse(script).find()))
@@ -119,6 +124,47 @@ class ScriptSession(Session[ScriptPlan]):
             arguments = tuple(commands[name].with_options(*options))
             commands[name] = replace(commands[name], arguments=arguments)
         return replace(peers, job=replace(peers.job, commands=commands))
+
+    @contextlib.contextmanager
+    def inputs(
+        self, config: ScriptConfig, script: Sequence[str], private: Path
+    ) -> Iterator[RunInputs]:
+        """Take the project's snapshot, and yield what a driver on a host needs, instead of `prepare`.
+
+        The directory ``private`` gets the state of the run's `FileReceiver`. This method blocks.
+        """
+        from nodes.frameworks.project.stored import snapshot_files  # slow to import
+        from nodes.run import checkpoint_files, inputs_for_hosts
+
+        self._describe(config, script)
+        self._joins(config)  # mistakes are reported here, and not on a host
+        plan_peers(config, self.result.run, self.directory, script=script)
+        resumed = self._checkpoint.home if self._checkpoint is not None else None
+        project = DriverProject(config, script, self.directory, resumed, private)
+        files = snapshot_files(project.snapshot)
+        result = self.result
+        document = {
+            "name": result.recipe,
+            "settings": result.settings,
+            "hash_seed": self._hash_seed,
+        }
+        files[SCRIPT_INPUT] = json.dumps(document).encode
+        if self._checkpoint is not None:
+            files |= checkpoint_files(Resume(self._checkpoint).verified().checkpoint)
+        yield inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)
+        self._directory.keep()
+
+    def _describe(self, config: ScriptConfig, script: Sequence[str]) -> None:
+        self._config = config
+        self._script = script
+        if (saved := self._checkpoint) is not None and STATE_FILE not in saved.manifest.opaque:
+            raise BadCheckpoint(f"checkpoint {saved.directory} has no {STATE_FILE}")
+        self._hash_seed = hash_seed(saved)
+        self.result.settings = {
+            "script": list(script),
+            "script_hash": script_hash(script),
+            **config.dump(),
+        }
 
     def _take_project(self) -> DriverProject | None:
         """Take the project's snapshot, unless only the pods' image has the script."""

@@ -11,6 +11,12 @@ On the driver:
     service      serves the snapshot, and receives the main worker's files
     destination  puts those files into the user's directory, or diverts them
 
+If the driver is on an SSH host:
+
+    packs        groups blobs into the files of a stored run
+    stored       restores the project on that host, and records the returned files
+    receiver     passes those files to `destination`, on the user's machine
+
 On a worker:
 
     client       fetches and uploads blobs

@@ -1,7 +1,7 @@
 """Groups the blobs of many files into *packs*, which are the files of a stored run. No I/O.
 
 Each stored file costs a request and a synced write, which 20,000 small files could not afford. A pack
-is the concatenation of consecutive blobs. The list of files determines the packs, so they need no index.
+is the concatenation of consecutive blobs. The list of files determines the packs.
 
 Whether a blob begins a pack depends on its file's path and on its own size, and not on the sizes of
 all earlier files. Editing ``train.py`` therefore changes only the packs next to it, and the host
@@ -12,7 +12,7 @@ one stored file, of which only the new tail is sent.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, blob_sizes
 from paramserver.base import content_hash
@@ -49,7 +49,7 @@ def join_pack(pack: Pack, read: Callable[[str], bytes]) -> bytes:
 def unpack(
     packs: Mapping[str, Pack],
     read: Callable[[str], bytes],
-    wanted: Mapping[str, int],
+    wanted: Container[str],
     keep: Callable[[memoryview], object],
 ) -> None:
     """Pass the ``wanted`` blobs to ``keep``; ``read`` returns a pack's content, given its name."""

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
+from typing import Protocol
 
-from nodes.frameworks.project.destination import Destination
 from nodes.frameworks.project.manifest import (
     MAX_DOCUMENT_BYTES,
     FileChanges,
@@ -44,6 +44,13 @@ CHECK_INTERVAL = 0.05
 NOTICE_INTERVAL = 10.0
 
 
+class FileSink(Protocol):
+    """Takes the returned files: a `Destination`, or a `StoredProject` if the driver is on a host."""
+
+    def apply(self, files: Mapping[str, FileVersion | None], store: BlobStore) -> None:
+        """Write and delete files, whose blobs are in ``store``. This method blocks."""
+
+
 class ProjectService:
     """The driver's RPC service that serves the project snapshot, and receives the script's files.
 
@@ -65,7 +72,7 @@ class ProjectService:
     def __init__(
         self,
         snapshot: ProjectSnapshot,
-        destination: Destination | None,
+        destination: FileSink | None,
         folder: Path,
         attempt: Callable[[], int | None],
         timeout: float,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import os
+import secrets
 import sys
 import time
 from collections import Counter
@@ -80,6 +81,12 @@ class ProjectSnapshot:
         self.digest = content_hash(manifest.encode())
         self._entry = cache.hold(self.digest)
         self.store = BlobStore(self._entry.path)
+
+    def worker_options(self, *, in_place: bool) -> list[str]:
+        """Return the options that make workers execute this snapshot, in place or in new copies."""
+        if in_place:
+            return ["--snapshot", self.digest]
+        return ["--snapshot", self.digest, "--copy", secrets.token_hex(8)]
 
 
 class _Index(Document):

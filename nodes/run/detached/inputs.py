@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -53,14 +54,17 @@ class RunInputs:
     driver: str
 
 
-def settings_for_hosts(settings: RunSettings) -> dict[str, Any]:
-    """Return the settings of a run over SSH, without what describes the user's machine.
+def inputs_for_hosts(
+    settings: RunSettings, files: InputFiles, driver: str, location: Path
+) -> RunInputs:
+    """Return the inputs of a run over SSH in ``location``, without the `LOCAL_KEYS`.
 
     The section ``cluster`` has only the keys that were set. With its defaults filled in, it would
     seem to ask for two peers, or for a single shard, however many hosts there are.
     """
     cluster = settings.cluster.model_dump(mode="json", exclude_unset=True, exclude=LOCAL_KEYS)
-    return {**settings.dump(), "cluster": cluster, "status": {}}
+    recipe = {**settings.dump(), "cluster": cluster, "status": {}}
+    return RunInputs(recipe, {**files, LOCATION_INPUT: partial(os.fsencode, location)}, driver)
 
 
 def checkpoint_files(checkpoint: Checkpoint) -> InputFiles:

@@ -21,8 +21,9 @@ import pytest
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.data.blocks.serving import BlockFiles
-from nodes.builtin.driver.detached.submitting import DATA_PREFIX, FINGERPRINT_INPUT, MANIFEST_INPUT
+from nodes.builtin.driver.detached.submitting import FINGERPRINT_INPUT, MANIFEST_INPUT
 from nodes.builtin.recipe.loading import load_recipe
+from nodes.run import DATA_PREFIX
 from paramserver.checkpoint.manifest import slice_file_name
 from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.checkpoint.storage.directory import LocalDirectory

@@ -2,38 +2,40 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import shlex
 import tempfile
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.recipe.loading import recipe_file
-from nodes.run import RECIPE_FILE, Progress, join_options, peer_config
+from nodes.run import (
+    DATA_PREFIX,
+    RECIPE_FILE,
+    InputFiles,
+    RunInputs,
+    checkpoint_files,
+    join_options,
+    peer_config,
+    submit,
+)
 from paramserver.base import echo
-from paramserver.checkpoint import ObjectUrl, encode_manifest, is_ahead, write_rows
+from paramserver.checkpoint import is_ahead, write_rows
 from paramserver.config import read_secret
 from paramserver.errors import (
     UserError,
 )
 from paramserver.training import (
-    CHECKPOINT_PREFIX,
-    EVENTS_FILE,
-    MANIFEST_FILE,
     ClusterRuns,
     Plan,
-    RunState,
     already_training,
     connect_stored_runs,
 )
 
-DATA_PREFIX = "data/"
-"""The prefix of the submitted files that hold the dataset's manifest and blocks."""
+DRIVER_MODULE = "nodes.builtin.driver.detached.successor"
 MANIFEST_INPUT = "manifest.json"
 """The submitted manifest, whose schema has the column and class names for the model file."""
 FINGERPRINT_INPUT = "fingerprint"
@@ -63,10 +65,11 @@ async def require_storage(recipe: Recipe, join: str | None) -> None:
 
 async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
     """Submit a run to the cluster, which then trains it without this process."""
-    if plan.resume is not None:  # the cluster gets one checkpoint, so it could not fall back
-        plan = replace(plan, resume=await asyncio.to_thread(plan.resume.verified))
-    async with _connect(plan.task.recipe, join) as runs:
-        await _submit(runs, plan)
+    with recipe_files(plan) as files:
+        async with _connect(plan.task.recipe, join) as runs:
+            if plan.resume is not None:
+                await _check_replaceable(runs, plan.run, plan.resume.checkpoint.manifest.folder)
+            await submit(runs, plan.run, RunInputs(plan.task.recipe.dump(), files, DRIVER_MODULE))
     options = join_options(plan.task.recipe.cluster, join)
     command = ["paramserver", "runs", "attach", plan.run, *options]
     echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
@@ -85,9 +88,12 @@ async def _check_replaceable(runs: ClusterRuns, run: str, checkpoint: str) -> No
         )
 
 
-async def _submit(runs: ClusterRuns, plan: Plan[RecipeTask]) -> RunState:
-    recipe, dataset = plan.task.recipe, plan.task.dataset
-    files: dict[str, Callable[[], bytes] | Path] = {
+@contextlib.contextmanager
+def recipe_files(plan: Plan[RecipeTask]) -> Iterator[InputFiles]:
+    """Yield the files to submit: the prepared data, and what the run starts from. This blocks."""
+    recipe = plan.task.recipe
+    dataset = plan.task.dataset
+    files: InputFiles = {
         RECIPE_FILE: partial(recipe_file, recipe, plan.run),
         MANIFEST_INPUT: plan.task.model_info,
         FINGERPRINT_INPUT: dataset.fingerprint().encode,
@@ -96,28 +102,10 @@ async def _submit(runs: ClusterRuns, plan: Plan[RecipeTask]) -> RunState:
     if plan.weights is not None:
         files[WEIGHTS_INPUT] = plan.weights.tobytes
     if plan.resume is not None:
-        checkpoint = plan.resume.checkpoint
-        await _check_replaceable(runs, plan.run, checkpoint.manifest.folder)
-        files[MANIFEST_FILE] = partial(encode_manifest, checkpoint.with_own_state())
-        for name, folder in checkpoint.manifest.folders.items():
-            # A local file is streamed, and the cluster's driver verifies it.
-            path, is_local = (
-                checkpoint.directory.parent / folder / name,
-                not isinstance(checkpoint.directory, ObjectUrl),
-            )
-            files[CHECKPOINT_PREFIX + name] = (
-                path if is_local and path.is_file() else partial(checkpoint.read, name)
-            )
-        if (checkpoint.home / EVENTS_FILE).is_file():
-            files[EVENTS_FILE] = checkpoint.home / EVENTS_FILE
-    with contextlib.ExitStack() as stack:
+        files |= checkpoint_files(plan.resume.verified().checkpoint)
+    with tempfile.TemporaryDirectory() as directory:
         if plan.rows:  # the file that they came from may have been overwritten since
-            rows = Path(stack.enter_context(tempfile.TemporaryDirectory())) / ROWS_INPUT
-            await asyncio.to_thread(write_rows, rows, plan.rows)
-            files[ROWS_INPUT] = rows
+            write_rows(Path(directory, ROWS_INPUT), plan.rows)
         if plan.state is not None:
-            state = Path(stack.enter_context(tempfile.TemporaryDirectory())) / STATE_INPUT
-            await asyncio.to_thread(plan.state.write, state)
-            files[STATE_INPUT] = state
-        progress = stack.enter_context(Progress("copying to the cluster", len(files), "files"))
-        return await runs.submit(plan.run, recipe.dump(), files, lambda: progress.advance(1))
+            plan.state.write(Path(directory, STATE_INPUT))
+        yield files | {path.name: path for path in Path(directory).iterdir()}

@@ -1,118 +1,83 @@
-"""The training session of a process that continues a run whose previous driver is gone.
-
-That process runs on a shard, or is the command ``paramserver runs attach``.
-"""
+"""The session that drives a stored recipe. A host's daemon runs this module as the driver."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from pathlib import Path
+from functools import partial
+
+import numpy as np
 
 from nodes.builtin.data import Dataset
+from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.driver.detached.submitting import (
+    FINGERPRINT_INPUT,
+    MANIFEST_INPUT,
+    ROWS_INPUT,
+    STATE_INPUT,
+    WEIGHTS_INPUT,
+)
 from nodes.builtin.driver.resume import resume_plan
 from nodes.builtin.driver.session import TrainingSession
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.file import open_model
 from nodes.builtin.models.warm_start import matching_rows
 from nodes.builtin.recipe.config import Recipe
-from paramserver.base import Floats
-from paramserver.checkpoint import OptimizerState, RunLog, open_log
-from paramserver.config import MAX_EPOCHS
-from paramserver.errors import BadCheckpoint, UserError
-from paramserver.monitor import History, RunPage
-from paramserver.peer import Peer
-from paramserver.training import (
-    EVENTS_FILE,
-    RESULT_FILE,
-    Driver,
-    EventStream,
-    Plan,
-    Result,
-    RunDirectory,
+from nodes.run import (
+    DATA_PREFIX,
+    RECIPE_FILE,
+    StoredInputs,
+    Successor,
+    drive_on_host,
+    plan_peers,
+    run_driver,
 )
+from paramserver.base import POLL_INTERVAL, echo
+from paramserver.checkpoint import OptimizerState
+from paramserver.config import MAX_EPOCHS, RECIPE_TASK, parse_strict
+from paramserver.errors import UserError
+from paramserver.monitor import History, RunPage
+from paramserver.training import EVENTS_FILE, Driver, EventStream, Plan, missing_peers
 
-Connect = Callable[[Plan[RecipeTask], RunPage], AbstractAsyncContextManager[Peer]]
-"""Provides the driver's running peer for the duration of the run."""
 
+class RecipeSuccessor(Successor[Plan[RecipeTask]], TrainingSession):
+    """Continues a recipe's run from its state in the cluster, or else from the last checkpoint."""
 
-class SuccessorSession(TrainingSession):
-    """Continues a run from its state in the cluster, or else from the last checkpoint.
-
-    The recipe comes from another machine. It is therefore used only to describe the model and its
-    training. None of its paths is opened, and its sections on clusters, cluster managers and trackers
-    are ignored.
-
-    Args:
-        result: Updated as the run progresses.
-        directory: The run's directory, as the previous driver left it.
-        connect: Provides the peer.
-    """
-
-    def __init__(self, result: Result, directory: Path, connect: Connect) -> None:
-        super().__init__(result, output=directory)
-        self._directory = RunDirectory(directory, resuming=True)
-        self._connect_peer = connect
-
-    @property
-    def started(self) -> bool:
-        """True once the run's scheduler has replied to this driver."""
-        return self._driver is not None and self._driver.started
-
-    def waits_for(self) -> str | None:
-        """Describe what the run waits for; None if it is in progress."""
-        return self._page.waits_for() if self._page is not None else "its driver to start"
-
-    def take_over(
-        self,
-        recipe: Recipe,
-        dataset: Dataset,
-        tenure: int,
-        *,
-        weights: Floats | None = None,
-        rows: Path | None = None,
-        state: Path | None = None,
-        log: RunLog | None = None,
-    ) -> None:
-        """Build the model and load the last checkpoint, in place of `prepare`. Blocks.
-
-        Args:
-            recipe: What to train.
-            dataset: Its prepared data.
-            tenure: This driver's tenure.
-            weights: The initial weights of a warm start, float32 [size].
-            rows: The model file with its initial rows, if it has any.
-            state: The file with its `OptimizerState`.
-            log: The run's checkpoints, if they are not in its directory.
-
-        Raises:
-            UserError: The model, the weights or the checkpoint do not match each other.
-        """
-        run, directory = self.result.run, self.directory
-        task = RecipeTask(recipe, dataset)
-        if weights is not None and weights.size != task.model.size:
-            raise UserError(f"{weights.size:,} initial weights for a model of {task.model.size:,}")
-        if weights is not None:
-            task.start_from(weights)
-        log = log or RunLog(open_log(directory))
-        plan = replace(task.plan(run), weights=weights, cluster_options=(), log=log)
-        if rows is not None:
-            plan = replace(plan, rows=matching_rows(task.model, open_model(rows)))
-        if state is not None:
-            plan = replace(plan, state=OptimizerState.read(state))
-        if (checkpoint := log.latest()) is not None:
-            if checkpoint.spec.name != run:
-                raise BadCheckpoint(f"{checkpoint.directory.name} is not a checkpoint of run {run}")
-            plan = replace(resume_plan(replace(checkpoint, home=directory), plan), weights=None)
-        elif recipe.model.weights is not None and weights is None:
-            raise UserError(
-                f"run {run} has neither a checkpoint nor the weights of its warm start: start it again"
-            )
-        (directory / RESULT_FILE).unlink(missing_ok=True)
-        self.result.recipe, self.result.settings = recipe.name, recipe.dump()
-        plan = replace(plan, tenure=tenure, pause_timeout=recipe.cluster.pause_timeout)
+    def _take_over(self, inputs: StoredInputs) -> None:
+        run = self.result.run
+        recipe = parse_strict(Recipe, inputs.recipe)
+        inputs.extract([RECIPE_FILE])
+        checkpoint = inputs.checkpoint()
+        plan = RecipeTask(recipe, _open_dataset(inputs, recipe.name)).plan(run)
+        if checkpoint is not None:
+            plan = resume_plan(checkpoint, plan)
+        elif recipe.model.weights is not None:
+            plan = self._warm_start(inputs, plan)
+        self.result.recipe = recipe.name
+        self.result.settings = recipe.dump()
+        if self._peer is not None:
+            tenure = self._writer.state.tenure
+            pause = recipe.cluster.pause_timeout
+            plan = replace(plan, tenure=tenure, pause_timeout=pause, cluster_options=())
+        else:
+            peers = partial(plan_peers, run=run, directory=self.directory)
+            self._connect(self._place(recipe, peers))
+            if checkpoint is not None and self._writer.log.newest is None:  # not the submitted one
+                echo(f"resuming from {checkpoint.directory.name}, at step {checkpoint.step}")
         self._commit(plan, recipe.checkpoint)
+
+    def _warm_start(self, inputs: StoredInputs, plan: Plan[RecipeTask]) -> Plan[RecipeTask]:
+        model = plan.task.model
+        content = inputs.read(WEIGHTS_INPUT)
+        weights = np.frombuffer(content, np.float32, len(content) // 4).copy()
+        if weights.size != model.size:
+            raise UserError(f"{weights.size:,} initial weights for a model of {model.size:,}")
+        plan.task.start_from(weights)
+        inputs.extract([ROWS_INPUT, STATE_INPUT])
+        if ROWS_INPUT in inputs.files:
+            plan = replace(plan, rows=matching_rows(model, open_model(self.directory / ROWS_INPUT)))
+        if STATE_INPUT in inputs.files:
+            plan = replace(plan, state=OptimizerState.read(self.directory / STATE_INPUT))
+        return replace(plan, weights=weights)
 
     def _earlier_history(self) -> History:
         history = History()
@@ -122,5 +87,30 @@ class SuccessorSession(TrainingSession):
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
-        async with self._connect_peer(plan, page) as peer:
-            await self._drive(Driver, plan, plan.task.recipe, peer, stream)
+        peer = self._peer
+        if peer is None:
+            await super()._connect_and_drive(plan, stream, page)
+            return
+        least = plan.task.recipe.cluster.min_workers
+        members = peer.coordinator.members
+        peer.show_run(page.document)
+        page.waits_for = lambda: missing_peers(
+            members.current.values(), plan.run, RECIPE_TASK, least, 1
+        )
+        await peer.maps.wait_for_newer(0, peer.config.cluster.timeout)
+        while not await peer.coordinator.changes.until(
+            lambda: page.waits_for() is None or plan.run in peer.view.map.runs, POLL_INTERVAL
+        ):
+            pass
+        await self._drive(Driver, plan, plan.task.recipe, peer, stream)
+
+
+def _open_dataset(inputs: StoredInputs, name: str) -> Dataset:
+    fingerprint = inputs.read(FINGERPRINT_INPUT).decode(errors="replace")
+    inputs.read(DATA_PREFIX + fingerprint)  # so that it cannot name other data in the cache
+    dataset = Dataset.open(fingerprint, lambda digest: inputs.read(DATA_PREFIX + digest), name)
+    return replace(dataset, schema=Manifest.from_bytes(inputs.read(MANIFEST_INPUT)).data_schema)
+
+
+if __name__ == "__main__":
+    run_driver(partial(drive_on_host, RecipeSuccessor))

@@ -1,0 +1,120 @@
+"""A project in a stored run: its snapshot among the inputs, and its returned files among the outputs.
+
+    data/PACK         the blobs of the snapshot; see `packs`
+    returned/listing  the `FileChanges` that all main workers so far have made to that snapshot
+    returned/PACK     the blobs of those files
+
+The driver's host never decides what is written on the user's machine: see `receiver`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from nodes.frameworks.project.copy import complete_snapshot
+from nodes.frameworks.project.manifest import (
+    FileChanges,
+    FileVersion,
+    ProjectManifest,
+    blob_sizes,
+    is_code,
+)
+from nodes.frameworks.project.packs import join_pack, plan_packs, unpack
+from nodes.frameworks.project.snapshot import ProjectSnapshot
+from nodes.frameworks.project.store import BlobStore
+from nodes.run import DATA_PREFIX, Cache, InputFiles, StoredInputs
+from paramserver.base import echo
+from paramserver.errors import BlobUnavailable
+from paramserver.training import RETURNED_PREFIX
+
+MANIFEST_INPUT = "project.json"
+LISTING = f"{RETURNED_PREFIX}listing"
+
+
+def snapshot_files(snapshot: ProjectSnapshot) -> InputFiles:
+    """Return the files to submit for a snapshot, which the caller must keep until they are read."""
+    files: InputFiles = {MANIFEST_INPUT: snapshot.manifest.encode}
+    for name, pack in plan_packs(snapshot.manifest.files, DATA_PREFIX).items():
+        files[name] = partial(join_pack, pack, snapshot.store.read)
+    return files
+
+
+class StoredProject:
+    """Restores a stored run's project for its driver, and records the returned files. This blocks.
+
+    Attributes:
+        snapshot: The submitted snapshot with the changes that earlier drivers have recorded. As after
+            ``--resume``, every worker thus has those files before its script starts. Code stays as it
+            was submitted.
+        destination: This object, or None if the workers work ``in_place``.
+        worker_options: The options that make a launched worker execute the snapshot.
+
+    Raises:
+        BlobUnavailable: A stored file is damaged.
+        NotReady: The cache is not writable.
+    """
+
+    def __init__(self, inputs: StoredInputs, *, in_place: bool) -> None:
+        self._writer = inputs.writer
+        manifest = ProjectManifest.decode(inputs.read(MANIFEST_INPUT))
+        self._submitted = manifest.files
+        self._returned: dict[str, FileVersion | None] = {}
+        if LISTING in self._writer.returned:
+            self._returned = FileChanges.decode(self._read_returned(LISTING)).files
+        self._packs = plan_packs(self._returned, RETURNED_PREFIX)
+        changes = {path: one for path, one in self._returned.items() if not is_code(path)}
+        files = {
+            path: one for path, one in {**manifest.files, **changes}.items() if one is not None
+        }
+        cache = Cache.default()
+        self.snapshot = ProjectSnapshot(manifest.model_copy(update={"files": files}), cache)
+        self.destination = None if in_place else self
+        self.worker_options = self.snapshot.worker_options(in_place=in_place)
+        store = self.snapshot.store
+        with cache.writing():
+            unpack(self._packs, self._read_returned, blob_sizes(self._returned.values()), store.add)
+            self._unpack = partial(unpack, plan_packs(manifest.files, DATA_PREFIX), inputs.read)
+            complete_snapshot(self.snapshot, cache, self._unpack, echo)
+            for digest in blob_sizes(files.values()):
+                self._repair(digest)
+
+    def _repair(self, digest: str) -> None:
+        """Unpack a blob again if a power failure has damaged it in the cache, which is not synced."""
+        try:
+            self.snapshot.store.read(digest)
+        except BlobUnavailable:
+            self._unpack({digest}, self.snapshot.store.add)
+            unpack(self._packs, self._read_returned, {digest}, self.snapshot.store.add)
+
+    def _read_returned(self, name: str) -> bytes:
+        return b"".join(map(self._writer.read, self._writer.returned[name]))
+
+    def apply(self, files: Mapping[str, FileVersion | None], store: BlobStore) -> None:
+        """Record written and deleted files durably; raises like `RunWriter.replace_returned`."""
+
+        def read(digest: str) -> bytes:
+            try:
+                return store.read(digest)
+            except BlobUnavailable:  # an earlier driver has recorded it
+                return self.snapshot.store.read(digest)
+
+        returned = {
+            path: version
+            for path, version in {**self._returned, **files}.items()
+            if version is not None or path in self._submitted
+        }
+        if returned == self._returned:
+            return
+        packs = plan_packs(returned, RETURNED_PREFIX)
+        contents: dict[str, Callable[[], bytes] | None] = dict.fromkeys(packs)
+        for name, pack in packs.items():
+            if pack != self._packs.get(name):
+                contents[name] = partial(join_pack, pack, read)
+        contents[LISTING] = FileChanges.model_construct(files=returned).encode
+        self._writer.replace_returned(contents)
+        self._returned = returned
+        self._packs = packs
+
+    def report(self) -> None:
+        """Say nothing, because only the user's machine knows where each file has ended up."""

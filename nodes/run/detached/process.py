@@ -1,0 +1,86 @@
+"""The main function of a driver's process, whose command-line arguments are ``JOB --lifeline FD``.
+
+`paramserver.peer.driver_process` starts that process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from nodes.run.detached.successor import Successor
+from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity, run_loop
+from paramserver.checkpoint import open_directory
+from paramserver.cli import start_logging
+from paramserver.errors import ParamserverError
+from paramserver.peer import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
+from paramserver.peer.daemon.messages import DriverEndpoint, RegisterDriver
+from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
+from paramserver.training import RunWriter, StoredRun
+from paramserver_kernels.operating_system import volunteer_for_oom_killer
+
+
+def run_driver(drive: Callable[[bytes, BootstrapInfo], Awaitable[None]]) -> None:
+    """Call ``drive`` with this process's encoded job. The process exits if its parent dies."""
+    lifeline = int(sys.argv[-1])
+    die_with_launcher(lifeline)
+    volunteer_for_oom_killer()  # instead of the parent
+    start_logging(verbose=False)
+    job = Path(sys.argv[1]).read_bytes()
+    info = read_bootstrap_info(lifeline)
+
+    async def run() -> None:
+        try:
+            await drive(job, info)
+        except ParamserverError as error:
+            echo(str(error))
+            os._exit(error.exit_code)  # without waiting for a thread that the storage blocks
+
+    run_loop(run())
+
+
+async def drive_on_host(
+    create: Callable[[RunWriter], Successor[Any]], document: bytes, daemon: BootstrapInfo
+) -> None:
+    """Drive the run over SSH whose `HostedJob` is ``document``, with the session from ``create``."""
+    job = HostedJob.model_validate_json(document)
+    with open(int(sys.argv[-1]), "rb", closefd=False) as lifeline:  # noqa: ASYNC230
+        variables = json.loads(lifeline.readline())
+    stored = StoredRun(open_directory(job.storage, needs_links=False), job.state.run)
+    stored.read_index(job.state)  # going on without it would silently drop the returned files
+    session = create(RunWriter(stored, job.state, job.directory))
+    identity = Identity(job.cluster.name, *new_identity(None, "driver"), "client")
+    pool = ConnectionPool(TcpNetwork(identity, daemon.secret))
+    heartbeat = RegisterDriver(None)
+
+    async def send_heartbeat() -> None:
+        with contextlib.suppress(ParamserverError):  # the daemon replaces a silent driver
+            reply = await pool.request(daemon.join, heartbeat, timeout=job.cluster.timeout)
+            if reply.hand_over:
+                session.stored.hand_over()
+
+    async def send_heartbeats() -> None:
+        while True:
+            await send_heartbeat()
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def publish(endpoint: DriverEndpoint) -> None:
+        nonlocal heartbeat
+        heartbeat = RegisterDriver(endpoint)
+        await send_heartbeat()
+
+    session.use_daemons(job.hosts, job.host, job.address, variables, publish)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, session.stored.hand_over)
+    beating = asyncio.create_task(send_heartbeats())
+    try:
+        await session.drive()
+    finally:
+        await cancel_and_wait(beating)
+        await pool.close()
