@@ -97,7 +97,7 @@ async def new_cluster(
 
 @contextlib.asynccontextmanager
 async def hosted_cluster(
-    settings: RunSettings, daemons: Daemons, page: RunPage
+    settings: RunSettings, run: str, daemons: Daemons, page: RunPage
 ) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
     """Like `new_cluster`, for a driver on an SSH host, which tells its daemon how to reach it.
 
@@ -114,7 +114,8 @@ async def hosted_cluster(
     token = peer.status_tokens()[0]
     async with peer.running(), page.attach(peer, prints_url=False):
         await daemons.on_endpoint(DriverEndpoint(peer.address, secret, peer.status_address, token))
-        yield peer, BootstrapInfo(secret, peer.address, remote=True)
+        with register_local_run(run, cluster.name, peer.address, secret):
+            yield peer, BootstrapInfo(secret, peer.address, remote=True)
 
 
 class LaunchedPeers:

@@ -216,7 +216,7 @@ class Session(ABC, Generic[P]):
 
         assert self._launched is not None
         if self._daemons is not None:
-            return hosted_cluster(settings, self._daemons, page)
+            return hosted_cluster(settings, self.result.run, self._daemons, page)
         return new_cluster(settings, self.result.run, self._launched.host, page, shared=shared)
 
     def _track(self, config: TrackingConfig, settings: Mapping[str, object]) -> None:

@@ -12,6 +12,7 @@ from paramserver.base import did_you_mean, echo, pluralize, run_loop
 from paramserver.cli.console import print_result
 from paramserver.cli.operate import connect_operator, resolve_cluster
 from paramserver.cli.options import ClusterOptions, Json, LocalRun
+from paramserver.config import is_tunneled
 from paramserver.errors import UserError
 
 if TYPE_CHECKING:
@@ -77,6 +78,11 @@ def _find(name: str, members: Sequence[MemberInfo]) -> MemberInfo:
     if name not in peers:
         hint = did_you_mean(name, [*peers]) or f"; it has {', '.join(sorted(peers)):.200}"
         raise UserError(f"the cluster has no shard or worker named {name!r:.100}{hint}")
+    if is_tunneled(peers[name].host):
+        raise UserError(
+            f"{name} accepts no connections, and holds no slices: to take its work away, run "
+            f"`paramserver runs set workers.{name}.enabled=false`"
+        )
     return peers[name]
 
 

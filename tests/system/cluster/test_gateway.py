@@ -1,4 +1,4 @@
-"""A run's driver forwards connections to the members beside it, and to nothing else."""
+"""A run's driver forwards connections to its members, and to nothing else."""
 
 from __future__ import annotations
 

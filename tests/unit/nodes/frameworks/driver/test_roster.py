@@ -217,3 +217,16 @@ def test_one_live_worker_runs_the_set_up_before_joining_and_the_others_wait_for_
     assert [claim("guest"), claim("a"), claim("b")] == [None, True, None]
     roster.record(report("a"), SCRIPT, 0)
     assert [claim("b"), claim("a", 2)] == [False, True]
+
+
+@pytest.mark.parametrize("box_fails", [False, True])
+def test_a_laptop_gets_the_main_role_only_if_no_other_worker_can(box_fails: bool) -> None:
+    preferred = {"laptop": ["box"], "box": []}
+    roster = Roster("r", preferred, preferred.__getitem__)
+    claim = report("laptop", claims_main=True)
+    assert roster.record(claim, None, 0).grants_main is None
+    if box_fails:
+        preferred["laptop"].clear()
+    else:
+        assert roster.record(report("box", claims_main=True), SCRIPT, 0).grants_main
+    assert roster.record(claim, None, 0).grants_main is box_fails

@@ -1,0 +1,127 @@
+"""A daemon runs the processes that the driver's launcher wants, whatever becomes of their link."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import psutil
+import pytest
+
+from paramserver.base import cancel_and_wait
+from paramserver.config import ClusterConfig, LaunchConfig
+from paramserver.errors import NotReady
+from paramserver.peer import BootstrapInfo, HostPlan, LaunchJob, Packages, PeerCommand, SurveyedHost
+from paramserver.peer.daemon import launcher
+from paramserver.peer.daemon.messages import DriverEndpoint
+from paramserver.peer.daemon.peer_messages import SyncPeers
+from paramserver.peer.daemon.peers import run_peers
+from paramserver.peer.launch import supervisor
+from paramserver.rpc import Request, Response
+from tests.harness.cluster import until
+from tests.harness.wire import ME, SECRET, serving
+
+pytestmark = pytest.mark.usefixtures("no_orphans")
+
+LAPTOP = SurveyedHost("localhost", is_ready=True)
+PEER = """
+import os, signal, subprocess, sys
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(75))
+escaped = subprocess.Popen(["sleep", "600"], start_new_session=True)
+os.write(1, b"%d %d" % (os.getpid(), escaped.pid))
+open(int(sys.argv[-1])).read()
+"""
+
+
+@dataclass
+class Driver:
+    """A launcher with one peer, and the faults of its link."""
+
+    launcher: launcher.DaemonLauncher
+    supervisor: supervisor.Supervisor
+    leaving: asyncio.Event = field(default_factory=asyncio.Event)
+    is_cut_off: bool = False
+    lost_replies: int = 0
+
+    async def answer(self, request: Request[SyncPeers]) -> Response:
+        if self.is_cut_off:
+            raise NotReady("the request was lost")
+        reply = await self.launcher.handlers[SyncPeers](request)
+        if self.lost_replies < 2 and self.launcher.logs("peer"):
+            self.lost_replies += 1
+            raise NotReady("the reply was lost")
+        return reply
+
+    async def processes(self) -> list[psutil.Process]:
+        """Return the peer and its escaped child, whose IDs must have arrived exactly once."""
+        await until(lambda: self.lost_replies == 2)
+        peer, escaped = map(int, self.launcher.logs("peer").split())
+        return [psutil.Process(peer), psutil.Process(escaped)]
+
+
+@contextlib.asynccontextmanager
+async def driving(directory: Path, recovery_timeout: float = 60.0) -> AsyncIterator[Driver]:
+    """Run a driver, and the daemon of a laptop that reaches it only through its tunnel."""
+    (directory / "fake_peer.py").write_text(PEER)
+    commands = {"peer": PeerCommand("fake_peer", (), {"PYTHONPATH": str(directory)})}
+    plan = HostPlan({"peer": LAPTOP.name}, frozenset(), None, Packages((), {}), 0.0)
+    job = LaunchJob("run", commands, 1, LaunchConfig(on="ssh"), directory / "run", hosts=plan)
+    job.directory.mkdir()
+    own = launcher.DaemonLauncher(job, [SurveyedHost("box", is_ready=True), LAPTOP], "")
+    info = BootstrapInfo(SECRET, "", remote=True)
+    driver = Driver(
+        own, supervisor.Supervisor(own, job, commands, info, review=lambda _: "crashed")
+    )
+    cluster = ClusterConfig(name=ME.cluster, recovery_timeout=recovery_timeout)
+    async with serving(driver.answer) as server:
+        endpoint = DriverEndpoint("127.0.0.1:1", SECRET)
+        peers = run_peers(endpoint, LAPTOP, directory, cluster, server.address, driver.leaving)
+        daemon = asyncio.create_task(peers)
+        try:
+            async with own.serving(lambda _: {}), driver.supervisor.running():
+                yield driver
+        finally:
+            await cancel_and_wait(daemon)
+
+
+def is_dead(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+async def test_a_host_that_loses_the_driver_kills_all_processes_and_rejoins(tmp_path: Path) -> None:
+    async with driving(tmp_path, recovery_timeout=2.5) as driver:
+        processes = await driver.processes()
+        output = driver.launcher.logs("peer")
+        driver.is_cut_off = True
+        await until(lambda: all(map(is_dead, processes)))
+        driver.is_cut_off = False
+        await until(lambda: driver.launcher.logs("peer") != output)
+        assert driver.supervisor.replaced == 0
+
+
+async def test_exits_of_a_host_that_was_cut_off_are_no_crashes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launcher, "SILENT_AFTER", 0.0)
+    monkeypatch.setattr(supervisor, "MAX_CRASHES", 2)
+    async with driving(tmp_path) as driver:
+        for _ in range(2):
+            peer, _ = await driver.processes()
+            old = driver.launcher.logs("peer")
+            peer.terminate()
+            await until(lambda old=old: driver.launcher.logs("peer") not in (old, ""))
+        assert not driver.supervisor.gone
+
+
+async def test_a_host_that_leaves_is_not_restarted(tmp_path: Path) -> None:
+    async with driving(tmp_path) as driver:
+        processes = await driver.processes()
+        driver.leaving.set()
+        await until(lambda: "peer" in driver.supervisor.gone and all(map(is_dead, processes)))
+        assert driver.supervisor.replaced == 0
