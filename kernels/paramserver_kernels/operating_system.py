@@ -210,6 +210,11 @@ def files_being_written() -> set[str]:
     return paths
 
 
+def boot_id() -> str | None:
+    """Return a text that changes whenever this machine starts; only Linux has one."""
+    return _read("/proc/sys/kernel/random/boot_id").strip() or None
+
+
 def mapped_files() -> Iterator[tuple[range, Path]]:
     """Yield the addresses and the path of each file that this process maps; only Linux lists them."""
     for line in _read("/proc/self/maps").splitlines():

@@ -218,6 +218,18 @@ class Group(Protocol):
     def return_files(self) -> None:
         """Wait until the driver has the closed files of the main worker, if this is that worker."""
 
+    def offer_files(self) -> bool:
+        """Return the closed files at a barrier, and say whether the workers must call `fetch_files`.
+
+        Before `join`, the call only makes that method share the files of the main worker's set-up.
+        """
+
+    def fetch_files(self, timeout: float | None) -> bool:
+        """Bring the files that the main worker has returned to this host.
+
+        The result is False if the transfer goes on after ``timeout`` seconds. Then call it again.
+        """
+
     def roll_back(self, reason: str) -> NoReturn:
         """End the attempt, so that the run returns to its last checkpoint. All workers call this."""
 
@@ -305,6 +317,14 @@ class LocalGroup:
     def start_again(self, reason: str, *, waits_for_epoch: bool) -> NoReturn:
         """Raise `TryAgain`."""
         raise TryAgain(reason)
+
+    def offer_files(self) -> bool:
+        """Return False, because there is no other host."""
+        return False
+
+    def fetch_files(self, timeout: float | None) -> bool:
+        """Return True, because the files are here."""
+        return True
 
     def _ignore(self, *arguments: Any, **options: Any) -> None:
         pass

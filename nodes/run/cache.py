@@ -5,6 +5,7 @@
     datasets/HASH/KEY.json            the name of a source, and the notes from preparing it
     datasets/HASH/objects/            a copy of a source in an object store; HASH covers its ETags
     datasets/HASH/BLOB                a part of a file in the snapshot of a script's project
+    datasets/HASH/files/              the unchanged files of such a project's last working copy
     datasets/tmp-…/                   a preparation in progress, temporary files, or a working copy
     sources/KEY                       a link to that file; KEY is a hash of a source and its settings
 
@@ -151,6 +152,10 @@ class Cache:
         """Delete a directory of the cache, unless a process holds it."""
         _evict(self.path(digest))
 
+    def take(self, digest: str, target: Path) -> bool:
+        """Move a directory of the cache to ``target``; return False if it is missing or held."""
+        return _move(self.path(digest), target)
+
     @contextlib.contextmanager
     def scratch(self) -> Iterator[Path]:
         """Provide an empty directory for large temporary files, and delete it afterward.
@@ -283,17 +288,26 @@ def _lock(path: Path, kind: int) -> int | None:
     return None
 
 
-def _evict(path: Path) -> bool:
-    """Delete a directory unless it is in use; return True if it was deleted."""
+def _move(path: Path, target: Path) -> bool:
+    """Rename a directory unless it is in use; return True if it was renamed."""
     try:
         descriptor = _lock(path, fcntl.LOCK_EX)
         if descriptor is None:
             return False
-        try:  # renamed first, so that a process that wants it need not wait for the deletion
-            doomed = path.rename(path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8)))
+        try:
+            path.rename(target)
         finally:
             os.close(descriptor)
     except OSError:
+        return False
+    return True
+
+
+def _evict(path: Path) -> bool:
+    """Delete a directory unless it is in use; return True if it was deleted."""
+    # It is renamed first, so that a process that wants it need not wait for the deletion.
+    doomed = path.with_name(TEMPORARY_PREFIX + secrets.token_hex(8))
+    if not _move(path, doomed):
         return False
     shutil.rmtree(doomed, ignore_errors=True)
     return True

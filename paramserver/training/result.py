@@ -55,7 +55,7 @@ class Result:
             because the main worker was lost. Each entry has the first and the last step of a range.
             Steps count from 0, and code between two steps belongs to the later one.
         interrupted_files: The files that a lost main worker had open in its working copy, or had not
-            finished returning. They may lack all that it wrote.
+            finished returning. A log may lack its last seconds, and another file all that it wrote.
         device: Names of the workers' devices.
         output: The run directory, or its URL in an object store.
         model_file: Path of the saved model, or None. The run directory may still contain the

@@ -123,7 +123,7 @@ class Accelerator(accelerate.Accelerator):
 
     log_with: list[Any]
     trackers: list[Any]
-    main_process_first = local_main_process_first = staticmethod(host_first)
+    local_main_process_first = staticmethod(host_first)
 
     def __init__(self, *arguments: Any, microbatches: int | None = None, **options: Any) -> None:
         warn_if_untested("accelerate", accelerate.__version__)
@@ -328,6 +328,27 @@ class Accelerator(accelerate.Accelerator):
         self._refuse_in_microbatch("wait for the other workers")
         if self._script.has_joined:
             self._script.barrier()
+        else:
+            self._script.group.offer_files()
+
+    def main_process_first(self) -> contextlib.AbstractContextManager[object]:
+        """Let the main worker run a block first, and give its files to the others before they do.
+
+        Before the script has joined its run, one worker of each machine goes first instead.
+        """
+        self._refuse_in_microbatch("wait for the other workers")
+        return self._main_first() if self._script.has_joined else host_first()
+
+    @contextlib.contextmanager
+    def _main_first(self) -> Iterator[None]:
+        label = "accelerator.main_process_first()"
+        if self._script.is_main:
+            yield
+            self._script.share_files(label)
+        else:
+            self._script.share_files(label)
+            with host_first():  # the block may fill a cache outside the project
+                yield
 
     def set_trigger(self) -> None:
         """Make the next `check_trigger` return True in all workers. A probe's call is ignored."""

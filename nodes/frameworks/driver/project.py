@@ -6,7 +6,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodes.frameworks.project.destination import Destination, returned_earlier
+from nodes.frameworks.project.destination import Destination, open_logs, returned_earlier
 from nodes.frameworks.project.snapshot import take_snapshot
 from nodes.frameworks.settings import ScriptConfig
 from paramserver.base import echo, format_bytes, join_first, pluralize
@@ -41,7 +41,8 @@ class DriverProject:
     ) -> None:
         started_ns = time.time_ns()
         returned = returned_earlier(resumed) if resumed is not None else {}
-        self.snapshot = take_snapshot(config, script, output, returned)
+        logs = open_logs(resumed) if resumed is not None else set()
+        self.snapshot = take_snapshot(config, script, output, returned, logs)
         self.destination: Destination | None = None
         self.worker_options = self.snapshot.worker_options(in_place=config.works_in_place)
         if private is not None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 
 from nodes.frameworks.group import Group
 from nodes.frameworks.loop.budget import Budget
@@ -13,6 +14,19 @@ from nodes.frameworks.state import ScriptState, decode, encode
 
 SMALL_BYTES = 64 << 10
 """The largest variable that the workers compare whenever they meet after a step."""
+FETCH_INTERVAL = 1.0
+"""The seconds between two collectives while the workers fetch the main worker's files."""
+
+
+def fetch_together(group: Group, exchange: Callable[[bool], Mapping[str, bool]]) -> None:
+    """Wait until all workers have the main worker's files. ``exchange`` gathers a flag from each.
+
+    The workers keep making collectives meanwhile. Otherwise one with a slow link would seem to hang
+    while the others wait for it, and would be evicted.
+    """
+    has_files = group.fetch_files(FETCH_INTERVAL)
+    while not all(exchange(has_files).values()):
+        has_files = has_files or group.fetch_files(FETCH_INTERVAL)
 
 
 class MainWorker:
@@ -41,7 +55,6 @@ class MainWorker:
         self.in_setup = True
         self.private: set[str] = set()
         self._has_skipped = self._has_skipped_setup = False
-        self._has_setup = False
         self._was_read = False  # since the current step began
         self._has_met = False  # in the current step
         self._budget = Budget()
@@ -63,7 +76,6 @@ class MainWorker:
         self._has_skipped |= not self._group.is_main
         if self.in_setup and not self.is_repeating:
             self._has_skipped_setup |= not self._group.is_main
-            self._has_setup = True
             self._group.require_main_setup()
         elif not self.in_setup:
             self._was_read = True
@@ -133,15 +145,12 @@ class MainWorker:
             self.share_state()
             self._large_budget.spend("large variables", time.monotonic() - started)
 
-    def barrier(self) -> None:
-        """Wait until the main worker has run its code up to here, and has returned its files."""
-
-        def return_files() -> bytes:
-            if self._was_read or self._has_setup:
-                self._group.return_files()
-            return b""
-
-        self.decide("run.barrier()", return_files)
+    def barrier(self, label: str, produce: Callable[[], bytes] = bytes) -> bytes:
+        """Like `decide`, but also wait until all workers see the files that the main one has closed."""
+        data = self.decide(label, lambda: produce() + bytes([self._group.offer_files()]))
+        if data[-1]:
+            fetch_together(self._group, partial(self._workers.exchange, label))
+        return data[:-1]
 
     def from_main(self, label: str, produce: Callable[[], bytes]) -> bytes:
         """Call ``produce`` in the main worker, and return the resulting bytes in every worker.

@@ -252,7 +252,7 @@ class Run:
             ```
         """
         self._context.require_whole_step("run.broadcast()")
-        result: T = self._script.broadcast(value)
+        result: T = self._script.broadcast(value, with_files=True)
         return result
 
     def barrier(self) -> None:
@@ -260,6 +260,7 @@ class Run:
 
         The main worker's code before the barrier has run when it returns: if that worker is lost, the
         run returns to its last checkpoint. A worker that catches up passes old barriers at once.
+        Afterward, every worker sees the project's files that the main worker has closed before it.
 
         Raises:
             UserError: This is the loop over a batch.

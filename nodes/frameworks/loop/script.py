@@ -421,20 +421,27 @@ class Script:
         """Give all workers the main worker's ``run.state``, and its plain objects' attributes."""
         self.main.share_state()
 
-    def broadcast(self, value: Any) -> Any:
-        """Return a copy of the main worker's ``value``, and record it for workers that catch up."""
+    def broadcast(self, value: Any, *, with_files: bool = False) -> Any:
+        """Return a copy of the main worker's ``value``, and record it for workers that catch up.
+
+        If ``with_files`` is set, a broadcast outside a step also does what `share_files` does.
+        """
+        with_files &= self.loops[-1].source is None
         position, marks = self._next_broadcast(), self.progress.marks
         if self.loops[-1].source is None:  # a `break` may follow, and skip the end of the epoch
             self.share_state()
             self.mark((*position, 0))
         if not self.is_catching_up:
             produce = partial(encode, value, self.framework, "the value of run.broadcast()")
-            marks[position] = self.main.decide("run.broadcast()", produce)
+            decide = self.main.barrier if with_files else self.main.decide
+            marks[position] = decide("run.broadcast()", produce)
         elif position not in marks:
             raise UserError(
                 "this worker calls run.broadcast() where the run did not: the script must make the "
                 "same calls whenever it starts, and not only if run.is_main"
             )
+        elif with_files:
+            self.share_files("run.broadcast()")
         self.seed(position)
         return decode(marks[position], self.framework)
 
@@ -447,10 +454,20 @@ class Script:
         position = (*self._next_broadcast(), 0)  # no broadcast has this position
         if not self.is_catching_up:
             self.share_state()
-            self.main.barrier()
+        self.share_files("run.barrier()")
         if self.loops[-1].source is None:  # no worker catches up through a step
             self.mark(position)
         self.seed(position)
+
+    def share_files(self, label: str) -> None:
+        """Wait until this worker sees the files that the main worker has closed up to here.
+
+        A worker that is catching up gets their newest versions, as it would on a shared disk.
+        """
+        if self.is_catching_up:
+            self._group.fetch_files(None)
+        else:
+            self.main.barrier(label)
 
     def _next_broadcast(self) -> Position:
         """Return the position of a broadcast, which follows the end of the latest loop."""

@@ -23,4 +23,7 @@ On a worker:
     sources      imports the snapshot's modules in a worker that works in the user's directory
     copy         the working copy that the other workers of a host share
     outputs      finds and returns what the main worker has written in that copy
+    logs         follows the logs that it keeps open, and continues those of its predecessors
+    sharing      brings its files into the other hosts' copies at a barrier
+    reuse        keeps a copy's unchanged files for the next run
 """

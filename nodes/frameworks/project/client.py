@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable, Mapping
 from typing import Protocol, TypeVar
 
 from nodes.frameworks.project.manifest import FileChanges, FileVersion, ProjectManifest, blob_sizes
-from nodes.frameworks.project.messages import ListProject, PutBatch, ReturnFiles, Term
+from nodes.frameworks.project.messages import (
+    FileList,
+    ListProject,
+    ListShared,
+    PutBatch,
+    ReturnFiles,
+    Term,
+)
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage
@@ -39,7 +47,7 @@ class ProjectClient:
         The digest comes from the worker's command line. So the worker's launcher decides what it
         executes, and a peer that impersonates the driver cannot.
         """
-        text = await self._fetch_list(None)
+        text = await self.read_list(await self._list(ListProject()))
         if content_hash(text) != digest:
             raise BadMessage("the driver offers other code than this worker was started for")
         return await asyncio.to_thread(ProjectManifest.decode, text)
@@ -50,11 +58,20 @@ class ProjectClient:
         From then on, the driver refuses files from those workers. The method raises `Fenced` if there
         already is a newer main worker.
         """
-        return await asyncio.to_thread(FileChanges.decode, await self._fetch_list(term))
+        reply = await self._list(ListProject(term, socket.gethostname()))
+        return await asyncio.to_thread(FileChanges.decode, await self.read_list(reply))
 
-    async def _fetch_list(self, term: Term | None) -> bytes:
-        while (reply := await self._request(ListProject(term))).pending:
+    async def list_shared(self, *, at_barrier: bool) -> FileList:
+        """Return the driver's reply to `ListShared`."""
+        return await self._list(ListShared(at_barrier))
+
+    async def _list(self, message: RequestMessage[FileList]) -> FileList:
+        while (reply := await self._request(message)).pending:
             pass
+        return reply
+
+    async def read_list(self, reply: FileList) -> bytes:
+        """Download the list to which ``reply`` refers."""
         blobs: dict[str, memoryview] = {}
         sizes = blob_sizes([FileVersion(reply.size, reply.blobs)])
         await self.download(sizes, lambda content: blobs.update({content_hash(content): content}))

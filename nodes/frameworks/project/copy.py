@@ -6,17 +6,30 @@ They share it as local workers share the user's directory, so data that one of t
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import fcntl
 import os
 import re
+import shutil
 import socket
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import TextIO
 
-from nodes.frameworks.project.manifest import ProjectManifest, Stamp, blob_sizes, path_in
+from nodes.frameworks.project.manifest import (
+    FileVersion,
+    ProjectManifest,
+    Stamp,
+    blob_sizes,
+    is_code,
+    path_in,
+)
+from nodes.frameworks.project.messages import Term
+from nodes.frameworks.project.reuse import FILES, record_files, reuse_files
 from nodes.frameworks.project.snapshot import ByteProgress, ProjectSnapshot
-from nodes.frameworks.project.store import PARTIAL_PREFIX, BlobStore
+from nodes.frameworks.project.store import PARTIAL_PREFIX, BlobStore, leads_through_link
 from nodes.run import NESTED_SIZE_FILE, TEMPORARY_PREFIX, Cache
 from paramserver.base import content_hash, join_first
 from paramserver.errors import BlobUnavailable, TryAgain
@@ -54,6 +67,7 @@ class WorkingCopy:
         cache: The cache that holds it.
         name: The name of its entry there.
         folder: That entry, which also has the workers' own files.
+        shared_record: The file that lists what the copy has got at barriers.
     """
 
     def __init__(self, cache: Cache, token: str) -> None:
@@ -61,7 +75,12 @@ class WorkingCopy:
         # Hosts may share their home directory, but cannot see which files the others have open.
         self.name = TEMPORARY_PREFIX + content_hash(f"{token} {socket.gethostname()}".encode())[:16]
         self.folder = cache.path(self.name).resolve()
-        self._root = str(self.folder / "files")
+        self._root = str(self.folder / FILES)
+        self.shared_record = self.folder / "shared.json"
+
+    def outputs_folder(self, term: Term) -> Path:
+        """Return the directory for a main worker's blobs, which exists only in that worker's copy."""
+        return self.folder / f"outputs-{content_hash(repr(tuple(term)).encode())[:16]}"
 
     def locate(self, path: str) -> str:
         """Translate an absolute ``path`` on the driver's machine to its path in the working copy."""
@@ -98,21 +117,27 @@ class WorkingCopy:
         manifest, marker = snapshot.manifest, self.folder / NESTED_SIZE_FILE
 
         def report(text: str) -> None:
-            os.utime(self.folder)  # for the workers that wait
+            self.note_progress()
             show(text)
 
-        with self._exclusively(patience):
+        if marker.exists():
+            return 0
+        with (self.folder / "updating").open("a") as lock:
+            for pause in self._acquire(lock, patience):
+                time.sleep(pause)
             if marker.exists():
                 return 0
             self.folder.chmod(0o700)
+            for directory in manifest.all_directories():
+                os.makedirs(self.locate(directory), exist_ok=True)
+            reused = reuse_files(self.cache, manifest, self.folder, self.note_progress)
             fetched = complete_snapshot(snapshot, self.cache, download, report)
-            total = sum(version.size for version in manifest.files.values())
+            new = {path: version for path, version in manifest.files.items() if path not in reused}
+            total = sum(version.size for version in new.values())
             self.cache.make_room(total)
             progress = ByteProgress("copying the project", total, report)
             store = BlobStore(snapshot.store.directory, progress)
-            for directory in (manifest.directory, *manifest.directories):
-                os.makedirs(self.locate(directory), exist_ok=True)
-            for path, version in manifest.files.items():
+            for path, version in new.items():
                 try:
                     store.extract(version, self.locate(path))
                 except BlobUnavailable:  # a power failure may have damaged any of the file's blobs
@@ -120,27 +145,71 @@ class WorkingCopy:
                         (store.directory / digest).unlink(missing_ok=True)
                     download(blob_sizes([version]), store.add)
                     store.extract(version, self.locate(path))
-            marker.write_text(str(total))
+            record_files(self.folder, manifest.root, manifest.files)  # which writes the marker
         return fetched
 
-    @contextlib.contextmanager
-    def _exclusively(self, patience: float) -> Iterator[None]:
-        with (self.folder / "creating").open("a") as lock:
-            progress, since = 0, time.monotonic()
-            while True:
-                with contextlib.suppress(BlockingIOError):
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    break
-                if (touched := self.folder.stat().st_mtime_ns) != progress:
-                    progress, since = touched, time.monotonic()
-                if time.monotonic() - since > patience:
-                    raise TryAgain(
-                        f"the worker that creates {self.folder} hangs for {patience:g} s"
-                    )
-                time.sleep(LOCK_INTERVAL)
-            yield
+    @contextlib.asynccontextmanager
+    async def updating(self, patience: float) -> AsyncIterator[None]:
+        """Keep the host's other workers from downloading files into the copy; see `create`."""
+        with (self.folder / "updating").open("a") as lock:
+            for pause in self._acquire(lock, patience):
+                await asyncio.sleep(pause)
+            try:
+                yield
+            finally:
+                fcntl.flock(lock, fcntl.LOCK_UN)  # a forked child may keep the descriptor open
 
-    def scan(self) -> dict[str, Stamp]:
+    def _acquire(self, lock: TextIO, patience: float) -> Iterator[float]:
+        """Lock a file, and yield the seconds for which the caller must sleep between the tries."""
+        progress = 0
+        waited = 0.0
+        while waited <= patience:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                return
+            touched = self.folder.stat().st_mtime_ns
+            if touched != progress:
+                progress = touched
+                waited = 0.0
+            yield LOCK_INTERVAL
+            waited += LOCK_INTERVAL
+        raise TryAgain(f"the worker that writes {self.folder} hangs for {patience:g} s")
+
+    def note_progress(self, _size: int = 0) -> None:
+        """Show the workers that wait for the copy that this one does not hang."""
+        os.utime(self.folder)
+
+    def find_stale(self, files: Mapping[str, FileVersion | None]) -> dict[str, FileVersion | None]:
+        """Return those of a main worker's ``files`` that `restore` must write or delete."""
+        # Replacing an open file would lose all that the script writes to it from now on.
+        open_files = self.open_files() if files else set()
+        stale = {}
+        for path, version in files.items():
+            local = self.locate(path)
+            if path in open_files or is_code(path) or leads_through_link(local):
+                continue
+            found = Stamp.of(os.stat(local)) if os.path.isfile(local) else None
+            if found != (version and version.stamp):
+                stale[path] = version
+        return stale
+
+    def restore(
+        self, files: Mapping[str, FileVersion | None], directories: Iterable[str], store: BlobStore
+    ) -> None:
+        """Write and delete a main worker's ``files``, and create its ``directories``."""
+        for path, version in sorted(files.items(), key=lambda item: item[1] is not None):
+            local = self.locate(path)
+            if version is None:
+                Path(local).unlink(missing_ok=True)
+                continue
+            if os.path.isdir(local):
+                shutil.rmtree(local)
+            store.extract(version, local)
+        for local in map(self.locate, directories):
+            if not (os.path.lexists(local) or leads_through_link(local)):
+                os.makedirs(local, exist_ok=True)
+
+    def scan(self, on_directory: Callable[[str], None] = lambda _: None) -> dict[str, Stamp]:
         """Return the stamp of each regular file, by the driver's path. No link is followed."""
         stamps, directories = {}, [self._root]
         while directories:
@@ -152,6 +221,7 @@ class WorkingCopy:
                     continue
                 if entry.is_dir(follow_symlinks=False):
                     directories.append(entry.path)
+                    on_directory(entry.path.removeprefix(self._root))
                 elif entry.is_file(follow_symlinks=False):
                     with contextlib.suppress(FileNotFoundError):
                         stamps[entry.path.removeprefix(self._root)] = Stamp.of(entry.stat())
@@ -161,6 +231,22 @@ class WorkingCopy:
         """Return the driver's paths of the files that any process has open for writing."""
         paths = files_being_written()
         return {path.removeprefix(self._root) for path in paths if path.startswith(self._root)}
+
+
+def explain_git(failure: str, manifest: ProjectManifest) -> str:
+    """Return advice to append to a script's error, if the text ``failure`` shows that it asked git."""
+    if not re.search(
+        r"""['"]git['" ]|bin/git\b|['"/]\.git\b|[Gg]it ?[Rr]epository|GitError""", failure
+    ):
+        return ""
+    instead = "pass what the script needs as an argument, such as $(git rev-parse HEAD)"
+    if shutil.which("git") is None:
+        return f"; this host has no git to read .git with: {instead}"
+    if manifest.repository is None:
+        return f"; the workers have no .git: {instead}"
+    if manifest.repository in manifest.directories:
+        return ""
+    return f"; .git was not sent: add --include {manifest.label(manifest.repository)}, or {instead}"
 
 
 def explain_omission(error: str, manifest: ProjectManifest, *, in_setup: bool = False) -> str:

@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -42,13 +42,32 @@ _TOOL_NAMES = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 """Matches the names of the files and directories from which common tools take commands."""
-_STALE_NOTE = "workers on other hosts keep the old version, so only the main worker should read it"
 
 
 class _Record(Document):
-    """The content of `RETURNED_FILE`: the returned ``paths``, each with the stamp that it got."""
+    """The content of `RETURNED_FILE`.
+
+    Attributes:
+        paths: The returned files, each with the stamp that it got.
+        originals: Those that still have content from before the run, of which there is no backup.
+        open_logs: Those that a resumed run continues.
+    """
 
     paths: dict[DriverPath, Stamp]
+    originals: list[DriverPath] = []  # noqa: RUF012
+    open_logs: list[DriverPath] = []  # noqa: RUF012
+
+
+def _read_record(output: Path) -> _Record:
+    try:
+        return _Record.decode((output / RETURNED_FILE).read_bytes())
+    except (OSError, BadMessage):
+        return _Record(paths={})
+
+
+def open_logs(output: Path) -> set[str]:
+    """Return the logs that the script of the run in the directory ``output`` has not finished."""
+    return set(_read_record(output).open_logs)
 
 
 def returned_earlier(output: Path) -> dict[str, Stamp]:
@@ -58,10 +77,7 @@ def returned_earlier(output: Path) -> dict[str, Stamp]:
     which may come from someone else. A file counts only if its size and modification time match the
     list, so a forged list cannot make the driver send arbitrary files.
     """
-    try:
-        paths = _Record.decode((output / RETURNED_FILE).read_bytes()).paths
-    except (OSError, BadMessage):
-        return {}
+    paths = _read_record(output).paths
     existing = filter(os.path.isfile, paths)
     return {path: paths[path] for path in existing if Stamp.of(os.lstat(path)) == paths[path]}
 
@@ -89,8 +105,12 @@ class Destination:
         self._output = output.resolve()
         self._started_ns = started_ns
         self._directories = {manifest.directory, *manifest.directories}
-        self._written = dict(returned)
-        self._diverted: set[str] = set()
+        self.written = dict(returned)
+        self.diverted: set[str] = set()
+        record = _read_record(output)
+        self._originals = set(record.originals)
+        self._open_logs = set(record.open_logs)
+        self._logs: dict[str, tuple[Stamp, FileVersion]] = {}  # so that they need not be read again
         self._notes: dict[str, list[str]] = {}  # the files to which each message applies
 
     def apply(self, files: Mapping[str, FileVersion | None], store: BlobStore) -> None:
@@ -109,7 +129,12 @@ class Destination:
             if files:
                 path = str(self._output / RETURNED_FILE)
                 self._output.mkdir(parents=True, exist_ok=True)
-                write_atomic(Path(path), _Record.model_construct(paths=self._written).encode())
+                record = _Record.model_construct(
+                    paths=self.written,
+                    originals=sorted(self._originals),
+                    open_logs=sorted(self._open_logs),
+                )
+                write_atomic(Path(path), record.encode())
         except OSError as error:
             label = self._manifest.label(path)
             raise StorageFailed(f"the driver cannot write {label}: {error.strerror}") from None
@@ -120,26 +145,45 @@ class Destination:
 
     def report(self) -> None:
         """Tell the user which files in the project are from the run."""
-        if labels := sorted(map(self._manifest.label, self._written)):
+        if labels := sorted(map(self._manifest.label, self.written)):
             echo(f"returned by the main worker: {join_first(labels, 5)}")
 
     def _write(self, path: str, version: FileVersion, store: BlobStore) -> None:
         original = self._manifest.files.get(path)
-        is_first = path not in self._written and path not in self._diverted
+        is_first = path not in self.written and path not in self.diverted
         if is_first and original is not None and original.blobs == version.blobs:
             return
+        self._open_logs.discard(path)
+        if version.is_open:
+            self._open_logs.add(path)
         if (objection := self._objection(path)) is None:
             try:
-                store.export(version, path, partial(self._make_way, path))
+                if os.path.lexists(path) and (path not in self.written or self._was_changed(path)):
+                    self._originals.add(path)
+                self._update(path, version, store, partial(self._make_way, path))
             except OSError as error:
                 objection = error.strerror or str(error)
             else:
-                self._written[path] = Stamp.of(os.lstat(path))
+                self.written[path] = Stamp.of(os.lstat(path))
                 return
-        store.export(version, str(self._aside(DIVERTED, path)), lambda: None)
-        if path not in self._diverted:
-            self._diverted.add(path)
+        self._update(str(self._aside(DIVERTED, path)), version, store, lambda: None)
+        if path not in self.diverted:
+            self.diverted.add(path)
             self._note(path, f"{objection}, so the main worker's version is in", DIVERTED)
+
+    def _update(
+        self, path: str, version: FileVersion, store: BlobStore, make_way: Callable[[], None]
+    ) -> None:
+        """Replace a file, unless it has the right content, or is a log that only lacks its end."""
+        last = self._logs.pop(path, None)
+        known = None
+        if last is not None and os.path.lexists(path) and last[0] == Stamp.of(os.lstat(path)):
+            known = last[1]
+        if not store.complete(version, path, known):
+            store.export(version, path, make_way)
+            self._originals.discard(path)
+        if version.is_log:
+            self._logs[path] = (Stamp.of(os.lstat(path)), version)
 
     def _objection(self, path: str) -> str | None:
         """Return why a worker may not write to ``path``, or None if it may."""
@@ -165,7 +209,7 @@ class Destination:
             return
         if self._was_changed(path):
             raise FileExistsError("changed here during the run")
-        if path not in self._written:
+        if path not in self.written or path in self._originals:
             # The worker may never have seen this file, to which its script meant to append.
             backup = self._aside(REPLACED, path)
             backup.parent.mkdir(parents=True, exist_ok=True)
@@ -173,29 +217,28 @@ class Destination:
                 backup = backup.with_name(f"{backup.name}~")
             link(Path(path), backup)
             self._note(path, "replaced; the version from before the run is in", REPLACED)
-            if path in self._manifest.files:
-                self._notes.setdefault(_STALE_NOTE, []).append(path)
 
     def _was_changed(self, path: str) -> bool:
         status = os.lstat(path)
         if not stat.S_ISREG(status.st_mode):
             return True
-        if path in self._written:
-            return Stamp.of(status) != self._written[path]
+        if path in self.written:
+            return Stamp.of(status) != self.written[path]
         if path in self._manifest.files:
             return Stamp.of(status) != self._manifest.files[path].stamp
         return status.st_ctime_ns >= self._started_ns
 
     def _delete(self, path: str) -> None:
         """Delete a file if this run has written it, and then the new directories that are empty."""
-        if path in self._manifest.files and path not in self._written:
+        is_own = path in self.written and path not in self._originals
+        if not is_own and (path in self._manifest.files or path in self.written):
             self._notes.setdefault("deleted by the script, but kept here", []).append(path)
-        if path in self._diverted:
+        if path in self.diverted:
             self._aside(DIVERTED, path).unlink(missing_ok=True)
         with contextlib.suppress(OSError):
-            if path in self._written and not (self._objection(path) or self._was_changed(path)):
+            if is_own and not (self._objection(path) or self._was_changed(path)):
                 os.unlink(path)
-                del self._written[path]
+                del self.written[path]
                 while (path := os.path.dirname(path)) not in self._directories:
                     os.rmdir(path)
 

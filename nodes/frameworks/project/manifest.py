@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Literal, NamedTuple, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
@@ -20,6 +20,8 @@ from paramserver.training.blobs.messages import MAX_BATCH_SIZE, BlobDigest
 
 BLOB_BYTES = MAX_BATCH_SIZE
 """The size of the blobs into which a file is cut. A file that grows keeps its earlier blobs."""
+LOG_BLOB_BYTES = (BLOB_BYTES, BLOB_BYTES >> 4, BLOB_BYTES >> 8)
+"""The sizes of a log's blobs. They shrink toward its end, so a new line changes only a small one."""
 MAX_FILES = 200_000
 MAX_DOCUMENT_BYTES = 128 << 20
 CODE_SUFFIXES = (".py", ".pyc", ".pyw", ".pyx", ".so", ".dylib", ".sh", ".ipynb")
@@ -58,27 +60,45 @@ class Stamp(NamedTuple):
 
 
 class FileVersion(NamedTuple):
-    """A file's content, as the digests of its consecutive blobs, and its attributes."""
+    """A file's content, as the digests of its consecutive blobs, and its attributes.
+
+    Attributes:
+        is_log: True if the file is expected to grow; see `LOG_BLOB_BYTES`.
+        is_open: True for a log that the script has not finished, and that a new main worker continues.
+    """
 
     size: Annotated[int, Field(ge=0)]
     blobs: list[BlobDigest]
     modified_ns: Annotated[int, Field(gt=-(1 << 63), lt=1 << 63)] = 0
     is_executable: bool = False
+    is_log: bool = False
+    is_open: bool = False
 
     @property
     def stamp(self) -> Stamp:
         """The file's size and modification time, which it also has when it is extracted."""
         return Stamp(self.size, self.modified_ns)
 
+    def layout(self) -> Iterator[tuple[str, int, int]]:
+        """Yield the digest, the offset and the size of each blob."""
+        for digest, span in zip(self.blobs, blob_spans(self.size, self.is_log), strict=False):
+            yield digest, *span
+
+
+def blob_spans(size: int, is_log: bool) -> Iterator[tuple[int, int]]:
+    """Yield the offset and the size of each blob of a file that has ``size`` bytes."""
+    start = 0
+    for length in LOG_BLOB_BYTES if is_log else (BLOB_BYTES,):
+        while start + length <= size:
+            yield start, length
+            start += length
+    if start < size:
+        yield start, size - start
+
 
 def blob_sizes(files: Iterable[FileVersion | None]) -> dict[str, int]:
     """Return the size in bytes of each blob of some files, by digest."""
-    return {
-        digest: min(BLOB_BYTES, file.size - index * BLOB_BYTES)
-        for file in files
-        if file is not None
-        for index, digest in enumerate(file.blobs)
-    }
+    return {digest: size for file in files if file is not None for digest, _, size in file.layout()}
 
 
 class Document(BaseModel):
@@ -116,6 +136,9 @@ class ProjectManifest(Document):
         search_path: The project's directories from which the driver's Python imports.
         arguments: The absolute paths in the script's command that lead into the snapshot, each with
             its normalized form.
+        outside: The other absolute paths in that command, which mean a host's own files.
+        returned: The files that the run had returned before it was resumed.
+        repository: The project's ``.git``, if that is a directory which ``--include`` could send.
     """
 
     root: DriverPath
@@ -125,6 +148,18 @@ class ProjectManifest(Document):
     omitted: list[DriverPath] = []
     search_path: list[DriverPath] = []
     arguments: dict[str, DriverPath] = {}
+    outside: list[str] = []
+    returned: list[DriverPath] = []
+    repository: DriverPath | None = None
+
+    def all_directories(self) -> set[str]:
+        """Return every directory of a new working copy, including the parents of the project."""
+        found = {"/"}
+        for path in (self.directory, *self.directories, *map(os.path.dirname, self.files)):
+            while path not in found:
+                found.add(path)
+                path = os.path.dirname(path)
+        return found
 
     def code_hash(self) -> str:
         """Return a hash of the Python sources, which stays the same if the project is moved."""
@@ -145,11 +180,13 @@ class FileChanges(Document):
 
     Attributes:
         files: The new version of each file, or None if it was deleted.
-        unfinished: The files that cannot be returned yet, because they are being written.
+        unfinished: The files that are being written. Of these, only logs are also in ``files``.
+        directories: All directories that the script has created, for the other working copies.
     """
 
     files: dict[DriverPath, FileVersion | None]
     unfinished: list[DriverPath] = []
+    directories: list[DriverPath] = []
 
 
 def path_in(argument: str) -> str:

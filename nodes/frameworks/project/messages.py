@@ -12,6 +12,8 @@ from paramserver.rpc import Count, RequestMessage, message
 from paramserver.training.blobs.messages import Batch, BlobDigest
 
 MAX_MISSING = 10_000
+SETUP_ATTEMPT = 0
+"""The attempt in the `Term` of a worker that has run the main worker's set-up before ``prepare``."""
 Stage = Literal["running", "ended", "exited"]
 """How far a main worker is: its script is running, that has ended, or its process has exited too."""
 
@@ -31,12 +33,14 @@ class Term(NamedTuple):
 class FileList:
     """Reply to `ListProject`: the size of the requested list, and the blobs to download for it.
 
-    If ``pending`` is set, the list is not ready, and the worker must ask again.
+    If ``pending`` is set, the list is not ready, and the worker must ask again. ``term`` is that of
+    the current main worker.
     """
 
     size: Annotated[int, Field(ge=0, le=MAX_DOCUMENT_BYTES)]
     blobs: list[BlobDigest]
     pending: bool = False
+    term: Term | None = None
 
 
 @message(7501)
@@ -45,10 +49,11 @@ class ListProject(RequestMessage[FileList]):
 
     Without ``term``, the reply refers to the `ProjectManifest`, which lists the project snapshot. A new
     main worker sets ``term`` to get the `FileChanges` that earlier main workers have made. That also
-    fences those workers.
+    fences those workers. ``host`` is the name of its machine.
     """
 
     term: Term | None = None
+    host: Annotated[str, Field(max_length=255)] = ""
 
 
 @message(7502)
@@ -84,3 +89,13 @@ class PutBatch(RequestMessage[FileReceipt]):
 
     term: Term
     blobs: Batch
+
+
+@message(7505)
+class ListShared(RequestMessage[FileList]):
+    """Ask for the `FileChanges` that the main workers had made at the last barrier, if there are any.
+
+    If ``at_barrier`` is set, that barrier is now.
+    """
+
+    at_barrier: bool

@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import threading
 import time
-from collections.abc import Callable, Mapping
-from pathlib import Path
+import zipfile
+from collections.abc import Callable, Container, Mapping
 
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
+from nodes.frameworks.project.logs import Log, is_log
 from nodes.frameworks.project.manifest import (
     Document,
     FileChanges,
@@ -25,11 +25,10 @@ from nodes.frameworks.project.manifest import (
     ProjectManifest,
     Stamp,
     blob_sizes,
-    is_code,
 )
 from nodes.frameworks.project.messages import ReturnFiles, Stage, Term
 from nodes.frameworks.project.snapshot import wait_for_tick
-from nodes.frameworks.project.store import BlobStore, leads_through_link
+from nodes.frameworks.project.store import BlobStore, starts_with
 from paramserver.base import POLL_INTERVAL
 from paramserver.errors import Fenced, ParamserverError
 
@@ -46,11 +45,19 @@ _UNKNOWN = Stamp(-1, 0)
 class Baseline(Document):
     """The sizes and modification times against which a main worker detects changed files.
 
-    A file that still matches its entry in ``stamps`` need not be sent to the driver.
+    Attributes:
+        term: The worker's term.
+        stamps: A file that still matches its entry need not be sent to the driver.
+        logs: How far each log has been read.
+        directories: The directories of the snapshot.
+        has_ended: True if the script has reached its end.
     """
 
     term: Term
     stamps: dict[str, Stamp]
+    logs: dict[str, Log] = {}  # noqa: RUF012
+    directories: list[str] = []  # noqa: RUF012
+    has_ended: bool = False
 
 
 class Outputs:
@@ -62,18 +69,27 @@ class Outputs:
     def __init__(self, copy: WorkingCopy, client: ProjectClient, baseline: Baseline) -> None:
         self._copy, self._client = copy, client
         self._term, self._stamps = baseline.term, dict(baseline.stamps)
-        self._store = BlobStore(copy.folder / f"outputs-{os.getpid()}")
+        self._store = BlobStore(copy.outputs_folder(self._term), copy.note_progress)
         with copy.cache.writing():
             self._store.directory.mkdir(exist_ok=True)
+        self._logs = dict(baseline.logs)
+        self._complete: dict[str, FileVersion] = {}  # the last closed version of each returned file
+        self._original_directories = set(baseline.directories)
+        self._directories: list[str] = []
+        self._has_ended = baseline.has_ended
+        self._has_exited = False
+        self._has_unshared = False
         self._captured: dict[str, FileVersion | None] = {}  # and not acknowledged yet
         self._unfinished: dict[str, Stamp] = {}
-        self._announced: list[str] = []  # the unfinished files that the driver knows of
+        self._announced = FileChanges(files={})  # what the driver knows, apart from versions
         self._sequence = 0
         self._interval = SWEEP_INTERVAL
         self._capturing = threading.Lock()
         self._uploading = asyncio.Lock()
 
-    async def take_over(self, manifest: ProjectManifest, own_since_ns: int) -> None:
+    async def take_over(
+        self, manifest: ProjectManifest, own_since_ns: int, patience: float
+    ) -> None:
         """Start as the main worker, and download the predecessors' files into the working copy.
 
         Args:
@@ -81,61 +97,88 @@ class Outputs:
             own_since_ns: The time of day from which no earlier main worker has written in the copy.
                 If there was one, it may have died in the middle of an older file, so such a file is
                 returned only if it changes again.
+            patience: The seconds for which another worker of this host may make no progress.
         """
-        returned = (await self._client.begin_term(self._term)).files
-        with self._copy.cache.writing():
-            stale = await asyncio.to_thread(self._compare, manifest, returned, own_since_ns)
-            await self._client.download(blob_sizes(stale.values()), self._store.add)
-            await asyncio.to_thread(self._restore, stale)
+        copy = self._copy
+        returned = await self._client.begin_term(self._term)
+        earlier = {*manifest.returned, *returned.files}
+        for path, version in {**manifest.files, **returned.files}.items():
+            if version is not None and version.is_open:
+                self._logs[path] = Log(version, version)
+            elif version is not None and path in earlier:
+                self._complete[path] = version
+        self._has_unshared = bool(returned.files)
+        with copy.cache.writing():
+            async with copy.updating(patience):
+                files = await asyncio.to_thread(self._find_truncated, manifest) | returned.files
+                stale = await asyncio.to_thread(copy.find_stale, files)
+                needed = blob_sizes([*stale.values(), *self._log_versions()])
+                await self._client.download(needed, self._store.add)
+                await asyncio.to_thread(copy.restore, stale, returned.directories, self._store)
+                await asyncio.to_thread(self._begin, manifest, files, stale, own_since_ns)
 
-    def _compare(
+    def _find_truncated(self, manifest: ProjectManifest) -> dict[str, FileVersion | None]:
+        """Return the snapshot's version of each model that a killed worker has left incomplete."""
+        originals = {}
+        for path, stamp in self._copy.scan().items():
+            original = manifest.files.get(path)
+            is_changed = original is None or original.stamp != stamp
+            if is_changed and _is_truncated_archive(self._copy.locate(path)):
+                originals[path] = original
+        # A live worker may be writing one, or may have just completed it.
+        closed = originals.keys() - self._copy.open_files() if originals else set()
+        return {p: originals[p] for p in closed if _is_truncated_archive(self._copy.locate(p))}
+
+    def _begin(
         self,
         manifest: ProjectManifest,
         returned: Mapping[str, FileVersion | None],
+        restored: Container[str],
         own_since_ns: int,
-    ) -> dict[str, FileVersion | None]:
-        """Set the baseline, and return the files that must be restored or deleted."""
-        found, marker = self._copy.scan(), self._copy.folder / "had-main-worker"
+    ) -> None:
+        """Set the baseline, now that the predecessors' files are in the copy."""
+        found = self._copy.scan()
+        marker = self._copy.folder / "had-main-worker"
+        self._original_directories = manifest.all_directories()
         self._stamps = {path: version.stamp for path, version in manifest.files.items()}
         if marker.exists():
             self._stamps |= {
                 p: stamp for p, stamp in found.items() if stamp.modified_ns < own_since_ns
             }
         marker.touch()
-        # Replacing an open file would lose all that the script writes to it from now on.
-        open_files = self._copy.open_files() if returned else set()
-        stale = {}
+        self._copy.shared_record.unlink(missing_ok=True)
         for path, version in returned.items():
-            if path in open_files or is_code(path) or leads_through_link(self._copy.locate(path)):
-                continue
-            if version is not None and found.get(path) == version.stamp:
-                self._stamps[path] = version.stamp
-            elif version is not None or path in found:
-                stale[path] = version
-        return stale
-
-    def _restore(self, files: Mapping[str, FileVersion | None]) -> None:
-        for path, version in sorted(files.items(), key=lambda item: item[1] is not None):
-            local = self._copy.locate(path)
-            if version is None:
-                Path(local).unlink(missing_ok=True)
+            if path not in found:
                 self._stamps.pop(path, None)
-            else:
-                self._store.extract(version, local)
-                self._stamps[path] = Stamp.of(os.stat(local))
-        self._store.keep_only(())
+            elif version is not None and (path in restored or found[path] == version.stamp):
+                self._stamps[path] = found[path]
+        if self._logs:
+            for path in sorted(self._logs.keys() & self._copy.open_files()):
+                local = self._copy.locate(path)
+                self._logs[path] = self._logs[path].skip_earlier_lines(local, self._store)
+                self._stamps[path] = _UNKNOWN
+        self._store.keep_only(blob_sizes(self._log_versions()))
 
-    def capture(self) -> None:
-        """Copy the changed files for the next `upload`, except those that are open for writing.
+    def _log_versions(self) -> list[FileVersion]:
+        return [version for one in self._logs.values() for version in (one.inherited, one.version)]
 
-        This method blocks.
+    def capture(self, *, with_logs: bool = True) -> None:
+        """Copy the changed files for the next `upload`. This method blocks.
+
+        Of the files that are open for writing, it copies only logs, and those only ``with_logs``.
         """
         with self._capturing, self._copy.cache.writing():
             started = time.thread_time()
-            found = self._copy.scan()
-            for path in self._stamps.keys() - found.keys():
+            directories: set[str] = set()
+            found = self._copy.scan(directories.add)
+            created = sorted(directories - self._original_directories)
+            self._has_unshared |= created != self._directories
+            self._directories = created
+            for path in sorted(self._stamps.keys() - found.keys()):
                 self._captured[path] = None
-                del self._stamps[path]
+                self._has_unshared = True
+                for known in (self._stamps, self._logs, self._complete):
+                    known.pop(path, None)
             changed = {
                 path: stamp for path, stamp in found.items() if self._stamps.get(path) != stamp
             }
@@ -144,22 +187,75 @@ class Outputs:
             # From here on, any write changes a file's stamp, which `add_file` checks after reading.
             if closed:
                 wait_for_tick(changed[path].modified_ns for path in closed)
-            for path in sorted(closed, key=lambda path: changed[path].modified_ns):
+            for path in sorted(changed, key=lambda path: (changed[path].modified_ns, path)):
                 with contextlib.suppress(FileNotFoundError, PermissionError):
-                    if version := self._store.add_file(self._copy.locate(path), changed[path]):
-                        self._captured[path] = version
+                    if path in self._logs and self._logs[path].was_replaced(
+                        self._copy.locate(path)
+                    ):
+                        del self._logs[path]
+                    if path in closed and self._capture_closed(path, changed[path]):
                         self._stamps[path] = changed.pop(path)
+                    elif path not in closed and with_logs:
+                        self._capture_open(path)
             self._unfinished = changed
+
+    def _capture_open(self, path: str) -> None:
+        local = self._copy.locate(path)
+        before = self._logs.get(path, Log())
+        if not before.version.size:
+            if self._has_exited or not is_log(local):
+                return
+            # Half of a table that is written anew must not replace the complete one.
+            is_protected = path in self._complete and not path.endswith(".log")
+            if is_protected and not starts_with(local, self._complete[path]):
+                return
+        self._logs[path] = before.read(local, self._store, is_open=True)
+        version = self._logs[path].version
+        if version.size and version != before.version:
+            self._captured[path] = version
+            self._stamps[path] = _UNKNOWN  # so that its closing and its deletion are noticed
+
+    def _capture_closed(self, path: str, stamp: Stamp) -> bool:
+        """Copy a file that no process is writing, and return False if it is not complete."""
+        local = self._copy.locate(path)
+        before = self._logs.get(path, Log())
+        was_open = before.inode is not None
+        version: FileVersion | None
+        if was_open and before.inherited.size:
+            self._logs[path] = before.read(local, self._store, is_open=False)
+            version = self._logs[path].version
+        elif _is_truncated_archive(local):
+            return False
+        else:
+            may_grow = path in self._stamps and is_log(local)
+            version = self._store.add_file(local, stamp, is_log=may_grow)
+            if version is None:
+                return False
+            self._logs.pop(path, None)
+        # The exit of a stopped or failed script closes a log, but does not finish it.
+        is_interrupted = was_open and self._has_exited and not self._has_ended
+        self._captured[path] = version._replace(is_open=is_interrupted and is_log(local))
+        self._complete[path] = version
+        self._has_unshared = True
+        return True
+
+    def take_unshared(self) -> bool:
+        """Return True if a change other than to an open log was captured since the last call."""
+        with self._capturing:
+            has_unshared = self._has_unshared
+            self._has_unshared = False
+        return has_unshared
 
     async def upload(self, stage: Stage = "running") -> None:
         """Return once the driver has written all files that were captured before this call."""
+        self._has_ended |= stage == "ended"
         async with self._uploading:
             changes = await asyncio.to_thread(self._collect, {})
-            if changes.files or changes.unfinished != self._announced or stage != "running":
+            if changes != self._announced or stage != "running":
                 self._sequence += 1
                 message = ReturnFiles(self._term, self._sequence, stage)
                 await self._client.upload(message, changes, self._store)
-                self._announced = changes.unfinished
+                self._announced = changes.model_copy(update={"files": {}})
                 await asyncio.to_thread(self._collect, changes.files)
 
     def _collect(self, acknowledged: Mapping[str, FileVersion | None]) -> FileChanges:
@@ -168,8 +264,12 @@ class Outputs:
             for path, version in acknowledged.items():
                 if path in self._captured and self._captured[path] == version:
                     del self._captured[path]
-            self._store.keep_only(blob_sizes(self._captured.values()))
-            return FileChanges(files=self._captured, unfinished=sorted(self._unfinished))
+            self._store.keep_only(blob_sizes([*self._captured.values(), *self._log_versions()]))
+            return FileChanges(
+                files=self._captured,
+                unfinished=sorted(self._unfinished),
+                directories=self._directories,
+            )
 
     async def sweep_periodically(
         self, step: Callable[[], int], on_returned: Callable[[int], None]
@@ -198,14 +298,20 @@ class Outputs:
         This method blocks.
         """
         with self._capturing:
-            stamps = self._stamps | dict.fromkeys(self._captured, _UNKNOWN)
-        return Baseline.model_construct(term=self._term, stamps=stamps)
+            return Baseline.model_construct(
+                term=self._term,
+                stamps=self._stamps | dict.fromkeys(self._captured, _UNKNOWN),
+                logs=dict(self._logs),
+                directories=sorted(self._original_directories),
+                has_ended=self._has_ended,
+            )
 
     async def finish(self, patience: float) -> bool:
         """Upload the last files after the script's process has exited; return False if any are left.
 
         Its children and the host's other workers get ``patience`` seconds to close their files.
         """
+        self._has_exited = True
         loop = asyncio.get_running_loop()
         deadline = loop.time() + patience
         while True:
@@ -219,3 +325,11 @@ class Outputs:
                 return not self._unfinished
             await self._client.send_heartbeat(self._term)
             await asyncio.sleep(POLL_INTERVAL)
+
+
+def _is_truncated_archive(path: str) -> bool:
+    """Return True for what is left of ``torch.save`` or ``np.savez`` if its process was killed."""
+    if path.endswith((".pt", ".pth", ".ckpt", ".npz", ".keras")):
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            return file.read(4) == b"PK\x03\x04" and not zipfile.is_zipfile(file)
+    return False

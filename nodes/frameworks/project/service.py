@@ -25,9 +25,11 @@ from nodes.frameworks.project.manifest import (
 )
 from nodes.frameworks.project.messages import (
     MAX_MISSING,
+    SETUP_ATTEMPT,
     FileList,
     FileReceipt,
     ListProject,
+    ListShared,
     PutBatch,
     ReturnFiles,
     Stage,
@@ -84,6 +86,11 @@ class ProjectService:
         self._stage: Stage = "running"
         self._sequence = 0
         self._returned: dict[str, FileVersion | None] = {}
+        self._directories: list[str] = []
+        self._shared = FileChanges(files={})  # the closed files at the last barrier
+        self._shared_list = FileVersion(0, [])
+        self._storing = asyncio.Lock()  # or `_write` could delete the blobs that `_share` needs
+        self._hosts: set[str] = set()  # of all main workers so far
         self._awaited: list[str] = []  # the files that were announced, and have not arrived
         self._applying: asyncio.Task[FileReceipt] | None = None
         self._request: ReturnFiles | None = None  # which that task answers
@@ -147,21 +154,56 @@ class ProjectService:
             return Response(FileList(0, [], pending=True))
         if self._succeeds(term):
             self.interrupted.update(map(self._snapshot.manifest.label, self._awaited))
-            if self._term is not None and self._stage != "exited":
+            if self._term and self._term.attempt != SETUP_ATTEMPT and self._stage != "exited":
                 echo(
                     f"{term.worker} continues with the files that were returned so far: what "
                     f"{self._term.worker} had open, or wrote in its last seconds, is lost"
                 )
             self._term, self._stage, self._sequence = term, "running", 0
             self._awaited, self.has_ended = [], False
+            self._note_host(term.worker, request.message.host)
         self._check(term)
-        changes = FileChanges.model_construct(files=dict(self._returned))
+        changes = FileChanges.model_construct(
+            files=dict(self._returned), directories=self._directories
+        )
         with self._storage():
             listing = await asyncio.to_thread(lambda: self._store.add_bytes(changes.encode()))
         return Response(FileList(listing.size, listing.blobs))
 
+    def _note_host(self, worker: str, host: str) -> None:
+        outside = self._snapshot.manifest.outside
+        if outside and host not in self._hosts:
+            self._hosts.add(host)
+            echo(
+                f"{join_first(outside, 5)}: outside the project, so what {worker} writes there stays "
+                f"on {host}; to get files back, name a path within the project"
+            )
+
+    @handles(ListShared)
+    async def _list_shared(self, request: Request[ListShared]) -> Response:
+        if request.message.at_barrier:
+            if await self._is_pending():
+                return Response(FileList(0, [], pending=True))
+            async with self._storing:
+                with self._storage():
+                    await asyncio.to_thread(self._share)
+        listing = self._shared_list
+        return Response(FileList(listing.size, listing.blobs, term=self._term))
+
+    def _share(self) -> None:
+        closed = {path: one for path, one in self._returned.items() if not (one and one.is_open)}
+        files = self._shared.files | closed
+        if (files, self._directories) != (self._shared.files, self._shared.directories):
+            shared = FileChanges.model_construct(files=files, directories=self._directories)
+            self._shared_list = self._store.add_bytes(shared.encode())
+            self._shared = shared
+
     def _succeeds(self, term: Term) -> bool:
-        if self._destination is None or term.attempt != self._attempt():
+        if self._destination is None:
+            return False
+        if term.attempt == SETUP_ATTEMPT:
+            return self._term is None or self._term.attempt == SETUP_ATTEMPT
+        if term.attempt != self._attempt():
             return False
         if self._term is None or self._term.attempt != term.attempt:
             return True
@@ -202,9 +244,10 @@ class ProjectService:
     async def _apply(self, message: ReturnFiles, body: bytes) -> FileReceipt:
         changes = await asyncio.to_thread(FileChanges.decode, body)
         written = [path for path, version in changes.files.items() if version is not None]
-        self._awaited = [*written, *changes.unfinished]
-        with self._storage():
-            missing = await asyncio.to_thread(self._write, changes)
+        self._awaited = list(dict.fromkeys([*written, *changes.unfinished]))
+        async with self._storing:
+            with self._storage():
+                missing = await asyncio.to_thread(self._write, changes)
         if not missing:
             self._stage, self._sequence = message.stage, message.sequence
             self._awaited, self._problem = changes.unfinished, None
@@ -220,7 +263,9 @@ class ProjectService:
             return list(islice(missing, MAX_MISSING))
         self._destination.apply(changes.files, self._store)
         self._returned.update(changes.files)
-        self._store.keep_only(blob_sizes([self._manifest, *self._returned.values()]))
+        self._directories = changes.directories
+        shared = [self._shared_list, *self._shared.files.values()]
+        self._store.keep_only(blob_sizes([self._manifest, *self._returned.values(), *shared]))
         return []
 
     async def wait_for_last_files(
@@ -235,7 +280,7 @@ class ProjectService:
         Returns:
             A message that names the files which have not arrived, or None if all have.
         """
-        if self._term is None:
+        if self._term is None or self._term.attempt == SETUP_ATTEMPT:
             return None
         loop, worker = asyncio.get_running_loop(), self._term.worker
         heard_at = noted_at = loop.time()

@@ -96,7 +96,11 @@ class _Index(Document):
 
 
 def take_snapshot(
-    config: ScriptConfig, script: Sequence[str], output: Path, returned: Collection[str] = ()
+    config: ScriptConfig,
+    script: Sequence[str],
+    output: Path,
+    returned: Collection[str] = (),
+    open_logs: Collection[str] = (),
 ) -> ProjectSnapshot:
     """Take the snapshot of the project in the current directory.
 
@@ -105,6 +109,7 @@ def take_snapshot(
         script: The script's path, or ``-m`` and its module, and then its arguments.
         output: The run's directory, which is left out.
         returned: The files that the run has returned before it was resumed.
+        open_logs: Those of them that the main worker is to continue.
 
     Raises:
         UserError: The project is too large or is being written, or an included path is missing.
@@ -149,14 +154,24 @@ def take_snapshot(
         imported = [*filter(None, [code]), *map(os.path.realpath, filter(None, sys.path))]
         if not config.works_in_place:
             imported += _editable_directories(files)
+        arguments = _locate_arguments(command, file, [root, *named, code or root])
+        resumed = {
+            path: files[path]._replace(is_open=path in open_logs)
+            for path in returned
+            if path in files
+        }
+        repository = os.path.join(root, ".git")
         manifest = ProjectManifest(
             root=root,
             directory=os.getcwd(),
-            files=files,
+            files=files | resumed,
             directories=[] if config.works_in_place else sorted(selection.directories),
             omitted=sorted(selection.omitted)[:MAX_OMITTED],
             search_path=[path for path in dict.fromkeys(imported) if path in selection.directories],
-            arguments=_locate_arguments(command, file, [root, *named, code or root]),
+            arguments=arguments,
+            outside=_paths_outside(command, arguments),
+            returned=sorted(resumed),
+            repository=repository if os.path.isdir(repository) else None,
         )
         snapshot = ProjectSnapshot(manifest, cache)
         snapshot.store.adopt(BlobStore(scratch), blob_sizes(files.values()))
@@ -275,3 +290,13 @@ def _locate_arguments(command: ScriptCommand, file: Path, sent: Sequence[str]) -
             if any(is_within(form, one) for one in sent):
                 located[path] = form
     return located
+
+
+def _paths_outside(command: ScriptCommand, located: Collection[str]) -> list[str]:
+    """Return `ProjectManifest.outside`. A shell does not expand the tilde in ``--out=~/results``."""
+    paths = [one if one.startswith("~/") else path_in(one) for one in command.arguments]
+    return [
+        path
+        for path in dict.fromkeys(paths)
+        if path.startswith(("/", "~/")) and path not in located and path != os.devnull
+    ]

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import secrets
 import stat
 from collections.abc import Callable, Container, Iterator, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import BinaryIO
 
-from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp
+from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp, blob_spans
 from paramserver.base import content_hash
 from paramserver.errors import BlobUnavailable
 from paramserver_kernels.operating_system import sync_to_disk
@@ -36,6 +38,18 @@ def _replacing(path: str, mode: int) -> Iterator[BinaryIO]:
 def leads_through_link(path: str) -> bool:
     """Return True if a normalized absolute path, or one of its parents, is a symbolic link."""
     return os.path.realpath(path) != path
+
+
+def starts_with(
+    path: str, version: FileVersion, on_progress: Callable[[int], None] = lambda _: None
+) -> bool:
+    """Return True if a file begins with all of the content of ``version``."""
+    with open(path, "rb") as file:
+        for digest, _, size in version.layout():
+            if content_hash(file.read(size)) != digest:
+                return False
+            on_progress(size)
+    return True
 
 
 class BlobStore:
@@ -104,18 +118,28 @@ class BlobStore:
         starts = range(0, len(content), BLOB_BYTES)
         return FileVersion(len(content), [self.add(content[at : at + BLOB_BYTES]) for at in starts])
 
-    def add_file(self, path: str, stamp: Stamp) -> FileVersion | None:
+    def extend(self, version: FileVersion, content: bytes) -> FileVersion:
+        """Return the version of a log that has ``content`` after that of ``version``."""
+        total = version.size + len(content)
+        spans = list(blob_spans(total, is_log=True))
+        known = {(start, size): digest for digest, start, size in version.layout()}
+        blobs = [known[span] for span in takewhile(known.__contains__, spans)]
+        tail = io.BytesIO(b"".join([*map(self.read, version.blobs[len(blobs) :]), content]))
+        blobs += [self.add(tail.read(size)) for _, size in spans[len(blobs) :]]
+        return version._replace(size=total, blobs=blobs, is_log=True)
+
+    def add_file(self, path: str, stamp: Stamp, *, is_log: bool = False) -> FileVersion | None:
         """Store a file as blobs, and return its `FileVersion`, or None if it has changed meanwhile.
 
         ``stamp`` has the size and the modification time that the file must still have after reading.
         """
         with open(path, "rb") as file:
-            blobs = [self.add(file.read(BLOB_BYTES)) for _ in range(0, stamp.size, BLOB_BYTES)]
+            blobs = [self.add(file.read(size)) for _, size in blob_spans(stamp.size, is_log)]
             status = os.fstat(file.fileno())
         if Stamp.of(status) != stamp:
             return None
         return FileVersion(
-            stamp.size, blobs, stamp.modified_ns, bool(status.st_mode & stat.S_IXUSR)
+            stamp.size, blobs, stamp.modified_ns, bool(status.st_mode & stat.S_IXUSR), is_log
         )
 
     def extract(self, version: FileVersion, path: str) -> None:
@@ -126,6 +150,37 @@ class BlobStore:
         """
         with self._extracting(version, path, 0o777 if version.is_executable else 0o666) as file:
             os.utime(file.fileno(), ns=(version.modified_ns, version.modified_ns))
+
+    def complete(self, version: FileVersion, path: str, known: FileVersion | None) -> bool:
+        """Return True if the file at ``path`` has a version's content, or has got it by an append.
+
+        Only a log is appended to. ``known`` is the file's present content, which need not be read, if
+        the caller knows it.
+        """
+        if not os.path.isfile(path):
+            return False
+        status = os.lstat(path)
+        length = status.st_size
+        may_grow = version.is_log and status.st_nlink == 1 and os.access(path, os.W_OK)
+        if length > version.size or (length < version.size and not may_grow):
+            return False
+        verified = set(known.layout()) if known is not None else set()
+        flags = os.O_RDONLY if length == version.size else os.O_RDWR | os.O_APPEND
+        mode = "rb" if length == version.size else "ab"
+        with open(os.open(path, flags | os.O_NOFOLLOW), mode) as file:
+            for digest, start, size in version.layout():
+                if (digest, start, size) in verified:
+                    continue
+                present = os.pread(file.fileno(), max(0, min(size, length - start)), start)
+                content = self.read(digest)
+                if not content.startswith(present):
+                    return False
+                if len(present) < len(content):
+                    file.write(content[len(present) :])
+            if length < version.size:
+                file.flush()
+                sync_to_disk(file.fileno())
+        return True
 
     def export(self, version: FileVersion, path: str, before_rename: Callable[[], None]) -> None:
         """Assemble a file from its blobs at ``path`` on the user's disk, atomically and durably.

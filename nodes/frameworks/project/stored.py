@@ -68,7 +68,8 @@ class StoredProject:
             path: one for path, one in {**manifest.files, **changes}.items() if one is not None
         }
         cache = Cache.default()
-        self.snapshot = ProjectSnapshot(manifest.model_copy(update={"files": files}), cache)
+        restored = {"files": files, "returned": sorted({*manifest.returned, *changes})}
+        self.snapshot = ProjectSnapshot(manifest.model_copy(update=restored), cache)
         self.destination = None if in_place else self
         self.worker_options = self.snapshot.worker_options(in_place=in_place)
         store = self.snapshot.store

@@ -68,6 +68,7 @@ class ClusterGroup:
         self.joining: Joining | None = None
         self._is_confirmed = False
         self._needs_main = False
+        self._shares_setup = False
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
         self.code: UserCode
         self._replica: ScriptReplica
@@ -121,6 +122,8 @@ class ClusterGroup:
         self.joined = True
         description = description.model_copy(update={"identity": self.code.identify()})
         self._worker.standing.find_restart_obstacle = self.code.describe_edit
+        if self._shares_setup and self._worker.has_claim:
+            self._call(partial(self._worker.project.share_setup, self._worker.name))
         self._replica = self._call(partial(self._worker.join, description))
         self._start = self._replica.start
         if self._replica.has_preview:
@@ -150,6 +153,8 @@ class ClusterGroup:
         if self._start is not None:
             self._start.unlink(missing_ok=True)
             self._start, self._output.step = None, self._worker.files.fetched_step
+            if self._worker.project.copy is not None:  # the run may have passed further barriers
+                self._call(self._worker.project.fetch)
 
     def confirm(self) -> None:
         """See `Group.confirm`."""
@@ -194,6 +199,22 @@ class ClusterGroup:
         if self.is_main and project.copy is not None:
             project.capture()
             self._call(project.upload)
+
+    def offer_files(self) -> bool:
+        """See `Group.offer_files`."""
+        project = self._worker.project
+        if not self.joined:
+            self._shares_setup = True
+            return False
+        # If a script has never asked for the main worker, each worker has written the same files.
+        if not (self._needs_main and project.capture_for_barrier()):
+            return False
+        self._call(project.upload)
+        return True
+
+    def fetch_files(self, timeout: float | None) -> bool:
+        """See `Group.fetch_files`."""
+        return self._call(partial(self._worker.project.fetch, timeout, at_barrier=True))
 
     def roll_back(self, reason: str) -> NoReturn:
         """See `Group.roll_back`."""

@@ -176,6 +176,8 @@ class WorkerPeer:
             self.has_claim = (await self._send(None, claims_main=True)).grants_main
             if self.has_claim is None:
                 await asyncio.sleep(REPORT_INTERVAL)
+            elif not self.has_claim:
+                await self.project.fetch()  # what the main worker's set-up has written
         return self.has_claim
 
     async def send_output(self) -> None:

@@ -15,10 +15,16 @@ from typing import Any, TypeVar
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
-from nodes.frameworks.project.copy import WorkingCopy, complete_snapshot, explain_omission
+from nodes.frameworks.project.copy import (
+    WorkingCopy,
+    complete_snapshot,
+    explain_git,
+    explain_omission,
+)
 from nodes.frameworks.project.manifest import ProjectManifest
-from nodes.frameworks.project.messages import Stage, Term
+from nodes.frameworks.project.messages import SETUP_ATTEMPT, Stage, Term
 from nodes.frameworks.project.outputs import Baseline, Outputs
+from nodes.frameworks.project.sharing import fetch_shared_files
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.sources import SnapshotSources
 from nodes.frameworks.state import copy_location
@@ -51,9 +57,11 @@ class WorkerProject:
         self.read_source: Callable[[Path], bytes] = Path.read_bytes
         self._outputs: Outputs | None = None
         self._sweeping: list[asyncio.Task[None]] = []
+        self._fetching: asyncio.Task[None] | None = None
         self._is_main: bool | None = None  # None until the worker has joined
         self._started_ns = time.time_ns()
         self._manifest: ProjectManifest
+        self._patience: float
         self._client: ProjectClient
         self._loop: asyncio.AbstractEventLoop
 
@@ -92,6 +100,8 @@ class WorkerProject:
         with cache.writing():
             baseline_file(copy, os.getpid()).unlink(missing_ok=True)  # from before a restart
             fetched = copy.create(snapshot, self._download, show, patience)
+        self._patience = patience
+        self._wait(self.fetch())  # now, while no other worker waits for this one
         os.chdir(copy.locate(manifest.directory))
         copy_location.root, copy_location.project = copy.locate(""), manifest.root
         os.environ["PWD"] = os.getcwd()
@@ -134,7 +144,10 @@ class WorkerProject:
         in_setup = self._is_main is None and bool(end.traceback)
         advice = explain_omission(end.error, self._manifest, in_setup=in_setup)
         if advice and self._is_main is False:  # --include would send an earlier run's output
-            advice += "; but if the main worker writes that file, read it only under run.is_main"
+            advice += (
+                "; but if the main worker writes that file, call run.barrier() before reading it"
+            )
+        advice = explain_git(end.traceback + end.error, self._manifest) or advice
         traceback = self.copy.with_driver_paths(end.traceback)
         return end._replace(error=end.error + advice, traceback=traceback)
 
@@ -148,18 +161,58 @@ class WorkerProject:
             return
         own_since_ns = self._started_ns if self._is_main is None else time.time_ns()
         self._is_main, self._outputs = replica.is_main, None
-        await self.close()
+        await cancel_and_wait(*self._sweeping)
         if replica.is_main:
             term = Term(replica.me.name, replica.spec.attempt, replica.role_generation)
             outputs = Outputs(self.copy, self._client, Baseline(term=term, stamps={}))
             replica.main_role.note_files_returned(replica.step)
             with contextlib.suppress(Fenced):
-                await outputs.take_over(self._manifest, own_since_ns)
+                await outputs.take_over(self._manifest, own_since_ns, self._patience)
                 self._outputs = outputs
                 sweep = outputs.sweep_periodically(
                     lambda: replica.step, replica.main_role.note_files_returned
                 )
                 self._sweeping = [asyncio.create_task(sweep)]
+
+    async def share_setup(self, worker: str) -> None:
+        """Share the files that ``worker`` has written in the main worker's set-up, before it joins."""
+        if self.copy is None:
+            return
+        baseline = Baseline(term=Term(worker, SETUP_ATTEMPT, 0), stamps={})
+        outputs = Outputs(self.copy, self._client, baseline)
+        with contextlib.suppress(Fenced):  # the run has begun with the set-up of another worker
+            await outputs.take_over(self._manifest, self._started_ns, self._patience)
+            await asyncio.to_thread(outputs.capture, with_logs=False)
+            await outputs.upload()
+            await self._client.list_shared(at_barrier=True)
+
+    async def fetch(self, timeout: float | None = None, *, at_barrier: bool = False) -> bool:
+        """Call `fetch_shared_files`, and return False if that takes more than ``timeout`` seconds.
+
+        The transfer then goes on, and the next call waits for it again.
+        """
+        if self.copy is None:
+            return True
+        task = self._fetching or asyncio.create_task(
+            fetch_shared_files(self.copy, self._client, self._patience, at_barrier=at_barrier)
+        )
+        self._fetching = task
+        await asyncio.wait({task}, timeout=timeout)
+        if not task.done():
+            return False
+        self._fetching = None
+        if task.cancelled():
+            raise TryAgain("the worker has left the run")
+        task.result()
+        return True
+
+    def capture_for_barrier(self) -> bool:
+        """Copy the closed files like `capture`, and return True if other hosts may lack any."""
+        outputs = self._outputs
+        if outputs is None:  # the driver may have files of a main worker that was lost
+            return self.copy is not None
+        outputs.capture(with_logs=False)
+        return outputs.take_unshared()
 
     def has_changed_files(self) -> bool:
         """Return True if the worker has a working copy that differs from the snapshot. This blocks."""
@@ -171,7 +224,7 @@ class WorkerProject:
     def capture(self) -> None:
         """Copy the files that the script has changed, so that `upload` sends them as they are now.
 
-        Call this when the script saves its state or ends. Files that are open for writing are skipped.
+        Call this when the script saves its state or ends. Open files are skipped, except for logs.
         The method blocks, and does nothing unless this is the main worker.
         """
         if (outputs := self._outputs) is not None:
@@ -204,5 +257,5 @@ class WorkerProject:
                 baseline_file(self.copy, os.getpid()).write_bytes(outputs.baseline().encode())
 
     async def close(self) -> None:
-        """Stop the background task that looks for files that the script has written."""
-        await cancel_and_wait(*self._sweeping)
+        """Stop the background tasks that return and fetch files."""
+        await cancel_and_wait(*self._sweeping, *filter(None, [self._fetching]))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.numpy_scripts.runs import start
+from tests.harness.numpy_scripts.runs import ENV, start
 
 pytestmark = pytest.mark.usefixtures("no_orphans")
 
@@ -106,3 +106,46 @@ def test_lost_files_fail_the_run_and_a_resume_writes_them(home: Path, tmp_path: 
     assert "code has changed" in running.stderr
     assert (home / "unclosed.txt").read_text() == "edited rows"
     assert (home / "epochs.log").read_text().startswith("0\n1\n2\n3\n")
+
+
+TWO_HOSTS = """
+import os, sys
+from pathlib import Path
+
+import numpy as np
+
+from nodes.frameworks.worker.setup import current_group
+from tests.harness.numpy_scripts.adapter import Model, NumpyRun
+
+if current_group().claim_main():  # as accelerate does before prepare()
+    Path("vocabulary").write_text("words")
+current_group().offer_files()
+seen = [Path("vocabulary").read_text()]
+run = NumpyRun(Model(1), microbatches=2)
+for epoch in run.epochs(2):
+    for batch in run.steps([np.arange(2)]):
+        for rows in batch:
+            run.backward(0.0, np.zeros(1, np.float32))
+    if run.is_main:
+        Path("best.pt").write_text(str(epoch))
+    run.broadcast(None) if epoch else run.barrier()
+    seen.append(Path("best.pt").read_text())
+with open(sys.argv[1], "a") as report:
+    print(*seen, os.getcwd(), file=report)
+"""
+
+
+def test_workers_in_other_copies_read_the_main_workers_files(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (home / "train.py").write_text(TWO_HOSTS)
+    (home / "best.pt").write_text("earlier")
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, socket\nsocket.gethostname = lambda pid=os.getpid(): f'box{pid}'"
+    )
+    report = tmp_path / "report"
+    monkeypatch.setitem(ENV, "PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[3]}")
+    with start(home, *OPTIONS, "--workers=2", "train.py", str(report)) as running:
+        assert running.finish()[0] == 0, running.stderr
+    lines = set(report.read_text().splitlines())
+    assert [line.split()[:3] for line in lines] == 2 * [["words", "0", "1"]]

@@ -5,6 +5,7 @@ The simulator's invariants check the outcome. Each test makes sure that its faul
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from itertools import combinations
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 from nodes.frameworks.messages import RegisterState
+from nodes.frameworks.project import sharing
 from nodes.frameworks.project.messages import ReturnFiles
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.runner import simulate_scenario
@@ -102,3 +104,24 @@ def test_run_that_has_lost_a_slice_resumes_with_the_remaining_host() -> None:
 def test_deposed_main_worker_is_fenced(request_: type, at_end: bool) -> None:
     events = events_of("ab", deposes_main_in=2, deposed_before=request_, wakes_at_end=at_end)
     assert events["fenced requests"]
+
+
+def test_survivors_and_joiners_have_the_files_of_each_barrier() -> None:
+    events = events_of("abc", has_barriers=True, kills_main_in=2, replaced_after=0.1, steps=12)
+    assert events["barriers"] > 12
+    assert events["joins"]
+
+
+def test_a_long_transfer_at_a_barrier_evicts_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    fetch = sharing._fetch
+    delays = [60.0]  # a worker that hangs is evicted after ten times the recovery timeout
+
+    async def fetch_slowly(*arguments: Any) -> None:
+        replica = current_worker.get().replica
+        if delays and replica is not None and not replica.is_main:
+            await asyncio.sleep(delays.pop())
+        await fetch(*arguments)
+
+    monkeypatch.setattr(sharing, "_fetch", fetch_slowly)
+    assert events_of("ab", has_barriers=True, steps=4, recovery_timeout=4.0)["barriers"] > 4
+    assert not delays

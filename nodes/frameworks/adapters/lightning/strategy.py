@@ -200,6 +200,8 @@ class _Hooks:
         with self._surrounded:
             fit.loop()
         # The script may load the best checkpoint next, also in a worker that has skipped this fit.
+        if script.is_catching_up:
+            script.share_files("the end of fit()")
         for index, callback in enumerate(trainer.checkpoint_callbacks):
             for name in ("best_model_path", "last_model_path"):
                 key = f"{name} {index} of loop {script.loops[0].children}"

@@ -83,3 +83,9 @@ class AcceleratorMixin:
     """A mixin that makes the trainer's ``Accelerator`` treat the main worker as the main process."""
 
     is_main_process = is_local_main_process = property(is_main)
+
+    def wait_for_everyone(self) -> None:
+        """If the script calls this, wait until all workers see the main worker's closed files."""
+        script = script_of(TORCH)
+        if _reader.get() == "script" and script.has_joined:
+            script.share_files("accelerator.wait_for_everyone()")

@@ -178,7 +178,10 @@ class _ElasticTrainer(internals.PrivateOverrides):
         create_steps = partial(TrainerSteps, self, super(), loss_weight=self._declared_weight)
         self._training = Training(self, self._join, create_steps)
         with contextlib.closing(self._training), ranks.read_by("library"):
-            return super().train(resume_from_checkpoint, *arguments, **options)
+            output = super().train(resume_from_checkpoint, *arguments, **options)
+        if self.args.load_best_model_at_end:  # the script may read the best checkpoint next
+            script_of(TORCH).share_files("the end of train()")
+        return output
 
     def evaluate(self, *arguments: Any, **options: Any) -> Any:
         with ranks.read_by("library"):

@@ -64,6 +64,7 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "nodes.frameworks.project.copy.files_being_written": set,
         # The script gives each version of a file another modification time.
         "nodes.frameworks.project.outputs.wait_for_tick": _ignore,
+        "nodes.frameworks.project.reuse.wait_for_tick": _ignore,
         "nodes.frameworks.project.snapshot.wait_for_tick": _ignore,
         "nodes.frameworks.project.outputs.time": SimpleNamespace(thread_time=loop.time),
         "nodes.frameworks.task.export_model": export_model,

@@ -87,6 +87,7 @@ class ScriptScenario:
         replaced_after: The seconds after which that worker is replaced.
         orphans_newcomer: True if all other workers die as the first spoiled worker joins.
         rolls_back_in: The step in which the workers return to the last checkpoint, once.
+        has_barriers: True if the workers read the main worker's files after a barrier in each step.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -129,6 +130,7 @@ class ScriptScenario:
     replaced_after: float = 0.5
     orphans_newcomer: bool = False
     rolls_back_in: int | None = None
+    has_barriers: bool = False
 
     @classmethod
     def generate(cls, seed: int) -> ScriptScenario:
@@ -203,7 +205,8 @@ class ScriptScenario:
                 deposed_before=rng.choice(requests),
                 wakes_at_end=rng.random() < 0.5,
             )
-        return replace(scenario, has_rows=rng.random() < 0.08)
+        has_barriers = not self.in_place and self.seed % 2 == 0
+        return replace(scenario, has_rows=rng.random() < 0.08, has_barriers=has_barriers)
 
     @classmethod
     def _with_random_faults(cls, seed: int, rng: Random) -> ScriptScenario:

@@ -21,11 +21,12 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from nodes.errors import NotAdmitted
+from nodes.frameworks.loop.main_worker import fetch_together
 from paramserver.base.arrays import Floats
 from paramserver.base.spans import Span
 from paramserver.config.spec.reduction import children
@@ -44,18 +45,24 @@ LATEST_FILE = "latest.json"
 """The file that the main worker overwrites after each step, and at the script's end."""
 STEP_FILE = "step-{}"
 """The file that the main worker creates in each step."""
+SHARED_FILE = "shared-{}"
+"""The file that the main worker creates before a step's barrier, and deletes before the next one."""
 KEYS = np.sort(keys_of(np.arange(8)))
 """The rows of the sparse table. Each step adds 1 to all of them."""
 
 
 @dataclass(slots=True)
 class State:
-    """A script's state: a hash of all exact totals, one of all noise, and its last boundary."""
+    """A script's state: a hash of all exact totals, one of all noise, and its last boundary.
+
+    ``shared`` is the content of `LATEST_FILE` at the last barrier.
+    """
 
     step: int = 0
     weights: int = 0
     noise: int = 0
     place: Place = "prepare"
+    shared: str = ""
 
 
 def sizes_of(seed: int, step: int) -> Iterator[tuple[int, int, int, int, int]]:
@@ -196,6 +203,8 @@ class Script:
     def _load(self, file: Path) -> None:
         self._state = State(**json.loads(file.read_text()))
         self._group.arrive()
+        if self._state.shared:
+            self._check_shared(self._state.shared)
         joined_at = self._worker.peer.standing.joined_at
         self._run.events["resumes" if len(self._group.members) == 1 else "joins"] += 1
         if joined_at in self._scenario.spoiled and self._state.step < self._scenario.steps:
@@ -268,6 +277,8 @@ class Script:
         if self._is_main():
             self._write(STEP_FILE.format(step), "")
             self._write_latest(step)
+        if scenario.has_barriers:
+            self._barrier(step)
         group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
         self._state.step += 1
         group.report_cursor(Cursor([step + 1], step + 1))
@@ -276,6 +287,36 @@ class Script:
             while not isinstance(meeting.next(), Total):
                 meeting.finish([b""], 0)
         group.confirm()
+
+    def _barrier(self, step: int) -> None:
+        """Follow `MainWorker.barrier`, and check this worker's files unless the main one is lost."""
+        note = None
+        if self._is_main():
+            self._write(SHARED_FILE.format(step), "")
+            self._worker.locate(SHARED_FILE.format(step - 1)).unlink(missing_ok=True)
+            note = [self._worker.locate(LATEST_FILE).read_text(), self._group.offer_files()]
+        for latest, must_fetch in filter(None, self._exchange(note).values()):
+            if must_fetch:
+                fetch_together(self._group, self._exchange)
+            self._state.shared = latest
+            self._run.events["barriers"] += 1
+            found = [self._worker.locate(SHARED_FILE.format(s)).exists() for s in (step - 1, step)]
+            if self._check_shared(latest) and found != [False, True]:
+                self._fail(f"{self._worker.name} has the files {found} after barrier {step}")
+
+    def _check_shared(self, latest: str) -> bool:
+        """Check that this worker's `LATEST_FILE` is no older than ``latest``; True if it is that."""
+        file = self._worker.locate(LATEST_FILE)
+        own = file.read_text() if file.exists() else "[]"
+        if json.loads(own) < json.loads(latest):
+            self._fail(f"{self._worker.name} reads {own} after a barrier that has shared {latest}")
+        return own == latest
+
+    def _exchange(self, value: object) -> dict[str, Any]:
+        collective = self._group.begin("a barrier", 1, (), json.dumps(value).encode())
+        while not isinstance(total := collective.next(), Total):
+            collective.finish([b""], 0)
+        return {name: json.loads(note) for name, note in total.workers.items()}
 
     def _check_admission(self) -> None:
         note = repr(self._state).encode()

@@ -3,101 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
+import re
+import shutil
+import subprocess
 import time
-from collections import Counter
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from unittest import mock
 
 import pytest
 
-from nodes.frameworks.driver.project import DriverProject
-from nodes.frameworks.project.client import ProjectClient
-from nodes.frameworks.project.copy import WorkingCopy
+from nodes.frameworks.project import reuse
+from nodes.frameworks.project.copy import explain_git
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileChanges
-from nodes.frameworks.project.messages import PutBatch, ReturnFiles, Term
-from nodes.frameworks.project.outputs import Baseline, Outputs
-from nodes.frameworks.project.service import ProjectService
-from nodes.frameworks.project.snapshot import ProjectSnapshot
-from nodes.frameworks.settings import ProjectConfig, ScriptConfig
-from nodes.run import Cache
+from nodes.frameworks.project.messages import PutBatch
+from nodes.frameworks.project.outputs import Outputs
+from nodes.frameworks.project.sharing import fetch_shared_files
+from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage, Fenced, StorageFailed
 from paramserver.training.blobs.messages import FetchBatch
-
-
-def write(directory: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-
-
-def read(directory: Path) -> dict[str, str]:
-    """Return the text of each file, except for the script and the run's directory."""
-    paths = {str(path.relative_to(directory)): path for path in directory.rglob("*")}
-    return {
-        name: path.read_text()
-        for name, path in paths.items()
-        if path.is_file() and name != "train.py" and not name.startswith("out/")
-    }
-
-
-class Run:
-    """A driver, which gets every request twice, and the earlier lists of files again."""
-
-    def __init__(self, project: Path) -> None:
-        config = ScriptConfig(project=ProjectConfig(in_place=False))
-        driver = DriverProject(config, ["train.py"], Path("out"), Path("out"))
-        self.project, self.snapshot, self.token = project, driver.snapshot, os.urandom(8).hex()
-        folder = project.parent / self.token
-        self.service = ProjectService(self.snapshot, driver.destination, folder, lambda: 1, 60)
-        self.client = ProjectClient(self.request)
-        self.requests, self.bytes = Counter[type](), Counter[type]()
-        self._late: list[Any] = []
-
-    async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
-        self.requests[type(message)] += 1
-        self.bytes[type(message)] += len(into or body)
-        handler: Any = self.service.handlers[type(message)]
-        request = SimpleNamespace(message=message, body=memoryview(body))
-        response, _ = await asyncio.gather(handler(request), handler(request))
-        if isinstance(message, ReturnFiles):
-            for late in self._late:
-                with contextlib.suppress(Fenced):
-                    await handler(late)
-            self._late.append(request)
-        if into is not None:
-            into[:] = response.body[0]
-        return response.message
-
-    async def copy_to(self, host: str, limit: int = 1 << 30) -> WorkingCopy:
-        loop, cache = asyncio.get_running_loop(), Cache(self.project.parent / host, limit)
-        copy = WorkingCopy(cache, self.token)
-
-        def download(*arguments: Any) -> None:
-            asyncio.run_coroutine_threadsafe(self.client.download(*arguments), loop).result()
-
-        def create() -> None:
-            entry = cache.hold(copy.name)
-            copy.create(ProjectSnapshot(self.snapshot.manifest, cache), download, print, 60)
-            entry.release()
-
-        await asyncio.to_thread(create)
-        return copy
-
-    async def main_worker(self, host: str, generation: int = 1) -> tuple[Outputs, Path]:
-        copy = await self.copy_to(host)
-        outputs = Outputs(copy, self.client, Baseline(term=Term(host, 1, generation), stamps={}))
-        await outputs.take_over(self.snapshot.manifest, time.time_ns())
-        return outputs, Path(copy.locate(str(self.project)))
-
-
-async def sweep(outputs: Outputs) -> None:
-    outputs.capture()
-    await outputs.upload()
+from tests.harness.project_files import Run, read, sweep, write
 
 
 async def test_a_host_fetches_in_batches_and_only_what_it_lacks(project: Path) -> None:
@@ -206,7 +133,6 @@ async def test_replaced_files_keep_their_mode_and_every_backup(
     assert (project / "scores").stat().st_mode & 0o777 == 0o600
     notes = capsys.readouterr().err
     assert "old-shard: deleted by the script" in notes
-    assert "scores: workers on other hosts keep the old version" in notes
 
 
 async def test_a_rewrite_is_noticed_if_files_have_times_in_whole_seconds(
@@ -256,3 +182,117 @@ async def test_a_file_that_the_driver_cannot_write_is_named_and_sent_again(proje
     assert await parent.finish(0)
     assert await run.service.wait_for_last_files(lambda _: False, 60) is None
     assert read(project / "out/diverted") == {".hidden": "text"}
+
+
+async def test_a_file_with_the_same_content_is_left_alone_until_it_differs(project: Path) -> None:
+    write(project, {"credentials.csv": "not in the snapshot"})
+    before = (project / "credentials.csv").stat()
+    outputs, there = await Run(project).main_worker("a")
+    write(there, {"credentials.csv": "not in the snapshot"})
+    await sweep(outputs)
+    assert (project / "credentials.csv").stat().st_ctime_ns == before.st_ctime_ns
+    assert not (project / "out/replaced").exists()
+    outputs, there = await Run(project).main_worker("a")
+    assert read(there) == read(project), "a resumed run has it"
+    write(there, {"credentials.csv": "other"})
+    await sweep(outputs)
+    assert read(project / "out/replaced") == {"credentials.csv": "not in the snapshot"}
+
+
+async def test_a_model_whose_writer_was_killed_is_neither_returned_nor_kept(project: Path) -> None:
+    write(project, {"best.pt": "complete"})
+    run = Run(project)
+    outputs, there = await run.main_worker("a")
+    write(there, dict.fromkeys(("best.pt", "last.pt"), "PK\x03\x04 half"))
+    await sweep(outputs)
+    await run.main_worker("a", 2)
+    assert read(project) == read(there) == {"best.pt": "complete"}
+
+
+async def test_a_barrier_reaches_each_host_once_and_late_joiners_too(project: Path) -> None:
+    write(project, {"best.pt": "earlier run", "deleted": ""})
+    run = Run(project)
+    outputs, there = await run.main_worker("a")
+
+    async def fetch(host: str, *, at_barrier: bool = True) -> Path:
+        copy = await run.copy_to(host)
+        await fetch_shared_files(copy, run.client, 60, at_barrier=at_barrier)
+        return Path(copy.locate(str(project)))
+
+    write(there, {"step-1/model": "one"})
+    await sweep(outputs)
+    assert read(await fetch("b"))["step-1/model"] == "one"
+    shared = {"best.pt": 10_000 * "x"}
+    write(there, shared)
+    shutil.rmtree(there / "step-1")
+    (there / "deleted").unlink()
+    (there / "plots").mkdir()
+    await sweep(outputs)
+    run.bytes.clear()
+    other, _ = await asyncio.gather(fetch("b"), fetch("b"))
+    assert read(other) == shared
+    assert {*os.listdir(other)} == {*os.listdir(there)}
+    assert run.bytes[FetchBatch] < 20_000
+    assert outputs.take_unshared()
+    await sweep(outputs)
+    assert not outputs.take_unshared()
+    write(there, {"best.pt": "after the barrier"})
+    await sweep(outputs)
+    assert read(await fetch("c", at_barrier=False)) == shared
+    assert read(await fetch("a", at_barrier=False)) == {"best.pt": "after the barrier"}
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+async def test_the_next_launch_keeps_exactly_the_unchanged_files(
+    has_rebooted: bool, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(project, dict.fromkeys(("data/same", "edited", "spoiled", "removed"), "old"))
+    first = await Run(project).copy_to("a")
+    there = Path(first.locate(str(project)))
+    status = (there / "spoiled").stat()
+    write(there, {"spoiled": "bad", "left/over": ""})
+    os.utime(there / "spoiled", ns=(status.st_atime_ns, status.st_mtime_ns))
+    entry = first.cache.hold(first.name)
+    reuse.keep_files(first.cache, first.name)
+    assert read(there)["spoiled"] == "bad", "another worker still uses the copy"
+    entry.release()
+    reuse.keep_files(first.cache, first.name)
+    write(project, {"edited": "new"})
+    (project / "removed").unlink()
+    if has_rebooted:
+        monkeypatch.setattr(reuse, "boot_id", lambda: "another")
+        monkeypatch.setattr(reuse, "starts_with", lambda path, *_: not path.endswith("train.py"))
+    with (next(first.folder.parent.glob(f"*/files{project}/data/same"))).open() as kept:
+        for is_first in (True, False):  # the second run is concurrent
+            with mock.patch.object(
+                BlobStore, "extract", autospec=True, side_effect=BlobStore.extract
+            ) as extract:
+                there = Path((await Run(project).copy_to("a")).locate(str(project)))
+            assert read(there) == read(project)
+            assert extract.call_count == (2 + has_rebooted if is_first else 4)
+            is_kept = os.path.samestat(os.fstat(kept.fileno()), (there / "data/same").stat())
+            assert is_kept == is_first
+
+
+async def test_paths_outside_the_project_are_named_with_each_main_workers_host(
+    project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = Run(project, "/srv/a", "--out=/srv/b", "--log=~/c", "~/d", f"{project}/e", "/dev/null")
+    for generation, host in enumerate(("box1", "box2")):
+        monkeypatch.setattr("socket.gethostname", mock.Mock(return_value=host))
+        await run.main_worker(host, generation)
+        line = capsys.readouterr().err.splitlines()[-1]
+        assert re.match(f"/srv/a, /srv/b, ~/c.* ~/d: outside .* stays on {host};", line)
+
+
+async def test_the_remedy_for_a_script_that_asks_git_works(project: Path) -> None:
+    await asyncio.to_thread(subprocess.run, ["git", "init", "-q", "-b", "mine"], check=True)
+    command = ["git", "branch", "--show-current"]
+    error = str(subprocess.CalledProcessError(128, command))
+    manifest = Run(project).snapshot.manifest
+    assert "add --include .git," in explain_git(error, manifest)
+    assert not explain_git('File "/home/me/git/digit.py"', manifest)
+    run = Run(project, include=[Path(".git")])
+    _, there = await run.main_worker("a")
+    assert await asyncio.to_thread(subprocess.check_output, command, cwd=there) == b"mine\n"
+    assert not explain_git(error, run.snapshot.manifest)
