@@ -30,12 +30,6 @@ if TYPE_CHECKING:
     from nodes.builtin.data.schema import Schema
     from nodes.builtin.data.sources import load_dataset, resolve_paths
     from nodes.builtin.data.tabular.model_inputs import load_pipeline
-    from nodes.builtin.driver.detached.downloading import (
-        belongs_to,
-        check_directory,
-        download_run,
-        read_result,
-    )
     from nodes.builtin.driver.feed import FileFeed
     from nodes.builtin.driver.resume import (
         match_recipe,

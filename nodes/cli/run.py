@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import sys
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,9 +11,7 @@ import typer
 from nodes.cli import options
 from nodes.cli.train import foreground
 from nodes.run import AUTO, sanitize_name
-from paramserver.base import echo, escape_controls
 from paramserver.cli import Insecure, listener_flags, name_listen_in_errors
-from paramserver.monitor import ProgressMode
 from paramserver.training import Result
 
 if TYPE_CHECKING:
@@ -66,22 +62,9 @@ def run(
         config = load_script_config(given.set_ or (), flags, None if auto else checkpoint)
         given.check_shards(config)
 
-        on_terminal = os.isatty(1) and os.isatty(2)
-
         def show(line: Line) -> None:
-            """Print a line of the script's output to the stream that the script wrote it to.
-
-            With ``--json``, all lines go to stderr, because stdout is reserved for the result. On a
-            terminal, they go through `echo`, so that they neither overwrite a progress bar nor get
-            erased with it.
-            """
-            to_stdout = line.stream == "stdout" and not given.json_
-            if (to_stdout and not on_terminal) or given.progress is ProgressMode.NONE:
-                with contextlib.suppress(OSError, ValueError):
-                    file = sys.stdout if to_stdout else sys.stderr
-                    print(escape_controls(line.text), file=file, flush=True)
-            else:
-                echo(line.text)
+            with contextlib.suppress(OSError, ValueError):
+                command.print_line(line.stream, line.text)
 
         session = ScriptSession(result, output=target, join=given.join, checkpoint=checkpoint)
         if auto and checkpoint is not None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
+import os
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import fields
 from functools import partial
@@ -22,7 +23,15 @@ from nodes.builtin import (
 )
 from nodes.cli import options
 from nodes.run import AUTO, check_no_counts, finished_result, resume_source
-from paramserver.base import echo, format_rate, join_first, only_warnings, pluralize, run_loop
+from paramserver.base import (
+    echo,
+    escape_controls,
+    format_rate,
+    join_first,
+    only_warnings,
+    pluralize,
+    run_loop,
+)
 from paramserver.checkpoint import BEST_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
@@ -32,7 +41,8 @@ from paramserver.training import Result, read_validation
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
 
 if TYPE_CHECKING:
-    from nodes.run import RemoteOutput, RunSettings, Session
+    from nodes.cli.attached import Attached
+    from nodes.run import DetachedRun, OpenRun, RemoteOutput, RunSettings, Session
     from paramserver.checkpoint import Checkpoint
 
 
@@ -109,10 +119,6 @@ def train(
             )
         if detach and auto:
             raise UserError("--detach has no --resume auto: the cluster itself resumes the run")
-        if detach and output is not None:
-            raise UserError("--detach has no --output: `paramserver runs download` copies the run")
-        if detach:  # for a checkpoint that is downloaded; the run's own directory is the cluster's
-            output = Path(command.stack.enter_context(tempfile.TemporaryDirectory()))
         target, checkpoint = command.open_run(output, resume)
         if checkpoint is not None and not auto:
             config = recipe_of(checkpoint, sets, flags)
@@ -133,14 +139,14 @@ def train(
                 dataset = session.load_same_data(config)
             if command.report_finished(session, config):
                 return
-        if not detach:
+        # With ``--resume auto``, whatever restarts this command keeps the driver alive.
+        with interruptible():
+            submits = not auto and session.cluster_can_drive(config, required=detach)
+        if submits:
+            command.submit(session, config, session.for_cluster(config), detach=detach)
+        else:
             prepare = partial(session.prepare, config, dataset=dataset)
             command.run(session, prepare, linger=config.status.linger)
-            return
-        with interruptible():
-            session.detach(config)
-        if not given.json_:
-            print(result.run)
 
 
 class Foreground:
@@ -151,8 +157,12 @@ class Foreground:
         signals: The handler of signals, once the session runs.
     """
 
-    def __init__(self, result: Result, progress: ProgressMode, watched: bool) -> None:
-        self._result, self._progress, self._watched = result, progress, watched
+    def __init__(self, result: Result, progress: ProgressMode, *, json_: bool) -> None:
+        self._result = result
+        self._progress = progress
+        self._json = json_
+        self._watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
+        self._on_terminal = os.isatty(1) and os.isatty(2)
         self.stack = contextlib.ExitStack()
         self.signals: Signals | None = None
 
@@ -209,6 +219,68 @@ class Foreground:
         self.signals.install()
         await session.run(progress)
 
+    def submit(
+        self,
+        session: Session[Any],
+        settings: RunSettings,
+        prepare: contextlib.AbstractContextManager[OpenRun],
+        *,
+        detach: bool,
+    ) -> None:
+        """Hand a run over, and follow it to its end unless ``detach`` is True.
+
+        Args:
+            session: Has the run's directory.
+            settings: The run's settings.
+            prepare: Prepares the run's inputs, and yields the connection that submits them.
+            detach: True to print the run's name, and return at once.
+        """
+        from nodes.cli.attached import runs_command
+        from nodes.run import Download
+
+        def download(run: DetachedRun) -> Download:
+            return Download(run.name, session.directory, session.lock)
+
+        async def hand_over(opening: OpenRun) -> None:
+            async with opening as run:
+                session.lock.keep()
+                echo(f"run {run.name} is detached; follow it with {runs_command('attach', run)}")
+
+        with session, contextlib.ExitStack() as stack:
+            with interruptible():
+                opening = session.submitting(settings, stack.enter_context(prepare))
+            if not detach:
+                self.attach(has_submitted=True).follow(opening, download)
+                return
+            with interruptible():
+                run_loop(hand_over(opening))
+        self._result.status = "detached"
+        if not self._json:
+            print(self._result.run)
+
+    def attach(self, *, has_submitted: bool) -> Attached:
+        """Return the terminal in which this command follows a detached run; see `Attached`."""
+        from nodes.cli.attached import Attached
+
+        attached = Attached(
+            self._result, self._progress, self.print_line, has_submitted=has_submitted
+        )
+        self.signals = attached.signals
+        return attached
+
+    def print_line(self, stream: str, text: str) -> None:
+        """Print a line of a script's output to the stream that the script wrote it to.
+
+        With ``--json``, all lines go to stderr, because stdout is reserved for the result. On a
+        terminal, they go through `echo`, so that they neither overwrite a progress bar nor get erased
+        with it.
+        """
+        to_stdout = stream == "stdout" and not self._json
+        if (to_stdout and not self._on_terminal) or self._progress is ProgressMode.NONE:
+            print(escape_controls(text), file=sys.stdout if to_stdout else sys.stderr, flush=True)
+        else:
+            echo(text)
+
 
 @contextlib.contextmanager
 def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterator[Foreground]:
@@ -218,8 +290,7 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
     """
     from nodes.run import record_outcome
 
-    watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
-    command = Foreground(result, progress, watched)
+    command = Foreground(result, progress, json_=json_)
     try:
         with record_outcome(result), only_warnings(progress is ProgressMode.NONE), command.stack:
             yield command
@@ -228,7 +299,7 @@ def foreground(result: Result, *, json_: bool, progress: ProgressMode) -> Iterat
         try:
             if json_:
                 print(result.to_json(), flush=True)
-            elif result.steps or signaled:
+            elif result.steps or (signaled and result.status != "detached"):
                 _print_result(result)
                 if result.status == "failed" and signaled:
                     echo(str(result.error))  # the process exits by signal before raising it

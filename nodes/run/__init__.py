@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         Reservation,
         private_cache,
     )
+    from nodes.run.detached.downloading import Download, read_result
     from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun
     from nodes.run.detached.inputs import (
         DATA_PREFIX,
@@ -46,9 +47,11 @@ if TYPE_CHECKING:
         inputs_for_hosts,
         submit,
     )
-    from nodes.run.detached.output import DriverOutput
+    from nodes.run.detached.marker import MARKER_FILE, final_state, read_marker
+    from nodes.run.detached.output import DriverOutput, OutputReader
     from nodes.run.detached.process import drive_on_host, run_driver
     from nodes.run.detached.successor import Successor
+    from nodes.run.detached.watcher import Watcher
     from nodes.run.joined import existing_cluster
     from nodes.run.launched import LaunchedPeers, driver_config
     from nodes.run.locations import (

@@ -7,12 +7,14 @@ import contextlib
 import json
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from nodes.run.advice import explain_speed
+from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
+from nodes.run.options import resume_options
 from nodes.run.peers import (
     Daemons,
     Launch,
@@ -56,6 +58,7 @@ from paramserver.training import (
 from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
+    from nodes.run.detached.handle import DetachedRun, OpenRun
     from nodes.run.launched import LaunchedPeers
     from paramserver.monitor import RunPage
     from paramserver.peer import BootstrapInfo, Peer, SurveyedHost
@@ -82,7 +85,8 @@ def record_outcome(result: Result) -> Iterator[None]:
         result.status, result.error = "stopped", STOPPED_EARLY
         raise
     finally:
-        result.total_seconds = time.monotonic() - started
+        # A run that has ended elsewhere, or earlier, comes with its own duration.
+        result.total_seconds = result.total_seconds or time.monotonic() - started
         try:
             result.write()
         except NotReady as error:
@@ -136,6 +140,7 @@ class Session(ABC, Generic[P]):
         self._driver: BaseDriver | None = None
         self._page: RunPage | None = None
         self._progress = ProgressDisplay()
+        self._parameters: dict[str, object] = {}
         self._trackers: list[Tracker] = []
         self._task: asyncio.Task[object] | None = None
         self._stop_requested = False
@@ -146,6 +151,7 @@ class Session(ABC, Generic[P]):
             stack.enter_context(self._directory)
             if not self._resuming:
                 _require_own_result(self.directory / RESULT_FILE)
+                _refuse_detached(self.directory)
             self._exit_stack.push(stack.pop_all())
         return self
 
@@ -226,15 +232,47 @@ class Session(ABC, Generic[P]):
             NotReady: An extra is not installed.
             ConfigurationError: MLflow has no tracking URI.
         """
-        run, checkpoint, writers = self.result.run, self._checkpoint, list[Writer]()
-        if config.tensorboard is not None:
-            steps = int(checkpoint.run["steps"]) if checkpoint is not None else 0
-            writers.append(TensorBoardWriter(config.tensorboard / run, steps))
-        if config.mlflow is not None:
-            writers.append(MlflowWriter(config.mlflow, run, flatten(settings)))
+        self._parameters = flatten(settings)
+        writers = create_writers(config, self.result.run, self._first_step(), self._parameters)
         self._trackers = [Tracker(writer) for writer in writers]
         for tracker in self._trackers:  # closed last: a slow one must not hold on to the peers
             self._exit_stack.callback(tracker.close)
+
+    def _first_step(self) -> int:
+        return int(self._checkpoint.run["steps"]) if self._checkpoint is not None else 0
+
+    @property
+    def lock(self) -> RunDirectory:
+        """The lock of the run's directory."""
+        return self._directory
+
+    @contextlib.asynccontextmanager
+    async def submitting(
+        self, settings: RunSettings, opening: OpenRun
+    ) -> AsyncIterator[DetachedRun]:
+        """Submit the run by entering ``opening``, and make the directory its local copy."""
+        marker = Marker(
+            run=self.result.run,
+            keep=settings.checkpoint.keep,
+            resume_options=resume_options(settings, self._join),
+            tracking=settings.tracking,
+            parameters=self._parameters,
+            tracked_step=self._first_step(),
+        )
+        if self._checkpoint is not None:  # the run's event log begins with those that were tracked
+            with contextlib.suppress(OSError):
+                marker.tracked_bytes = (self._checkpoint.home / EVENTS_FILE).stat().st_size
+        with contextlib.ExitStack() as undo:
+            if (previous := read_marker(self.directory)) is not None:
+                undo.callback(previous.write, self.directory)
+            else:
+                undo.callback((self.directory / MARKER_FILE).unlink, missing_ok=True)
+            marker.write(
+                self.directory
+            )  # first, because this machine may die during the submission
+            async with opening as run:
+                undo.pop_all()
+                yield run
 
     def _joins(self, settings: RunSettings) -> bool:
         """Return True if the run uses an existing cluster, and check that its secret can be read."""
@@ -263,6 +301,7 @@ class Session(ABC, Generic[P]):
             plan = replace(plan, log=remote.log, url=str(remote.url), upload=upload)
         elif plan.log is None:
             plan = replace(plan, log=RunLog(open_log(self.directory)))
+        (self.directory / MARKER_FILE).unlink(missing_ok=True)
         self._directory.keep()
         self.result.output = str(self.directory)
         self._plan = plan
@@ -408,6 +447,28 @@ class Session(ABC, Generic[P]):
             spec = await self._launched_spec(peers, plan)
             driver = driver_class(plan, spec, peer, self.directory, on_state, peers.check)
         await drive(driver, self.result, on_attempt, restarts=settings.train.max_restarts)
+
+
+def create_writers(
+    config: TrackingConfig, run: str, steps: int, parameters: Mapping[str, object]
+) -> list[Writer]:
+    """Return the writers to the user's trackers, which already have the run's first ``steps``."""
+    writers: list[Writer] = []
+    if config.tensorboard is not None:
+        writers.append(TensorBoardWriter(config.tensorboard / run, steps))
+    if config.mlflow is not None:
+        writers.append(MlflowWriter(config.mlflow, run, parameters))
+    return writers
+
+
+def _refuse_detached(directory: Path) -> None:
+    """Raise `UserError` if a directory still waits for the files of a detached run."""
+    marker = read_marker(directory)
+    if marker is not None and marker.final is None:
+        raise UserError(
+            f"{directory} belongs to the detached run {marker.run}: choose another --output, or "
+            "follow that run with `paramserver runs attach`"
+        )
 
 
 def _require_own_result(path: Path) -> None:

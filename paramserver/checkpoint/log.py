@@ -457,6 +457,10 @@ class CheckpointLog:
         for folder in folders:
             self.directory.delete([*self.directory.list(folder)])
 
+    def remove(self, position: LogPosition) -> None:
+        """Delete one checkpoint, whose files no other checkpoint inherits."""
+        self._delete(key for key in self.directory.list("") if _own_position(key) == position)
+
     def clear(self) -> None:
         """Delete all checkpoints. Files that are not part of the log stay."""
         self._delete(filter(_own_position, self.directory.list("")))

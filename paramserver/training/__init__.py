@@ -24,7 +24,13 @@ if TYPE_CHECKING:
     from paramserver.training.blobs.batches import BatchServer, split_batch, transfer_in_batches
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router
-    from paramserver.training.detached.client import ClusterRuns, StoredRuns, connect_stored_runs
+    from paramserver.training.detached.client import (
+        ClusterRuns,
+        RunUnreachable,
+        RunView,
+        StoredRuns,
+        connect_stored_runs,
+    )
     from paramserver.training.detached.host import DriverHost, state_for_driver
     from paramserver.training.detached.replication import PinnedStorage, Replica, term_of
     from paramserver.training.detached.service import StoredRunService

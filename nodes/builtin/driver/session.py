@@ -31,7 +31,6 @@ from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
     Session,
-    TrackingConfig,
     check_reserved_gpus,
     check_rounds,
     describe_changes,
@@ -44,6 +43,7 @@ from paramserver.checkpoint import run_location
 from paramserver.errors import (
     ConfigurationError,
     Diverged,
+    NotReady,
     ParamserverError,
     UserError,
 )
@@ -54,7 +54,7 @@ from paramserver_kernels.operating_system import allowed_cores
 
 if TYPE_CHECKING:
     from nodes.builtin.driver.feed import FileFeed
-    from nodes.run import RunInputs
+    from nodes.run import OpenRun, RunInputs
     from paramserver.monitor import RunPage
     from paramserver_kernels.engine.device_info import DeviceInfo
 
@@ -165,29 +165,46 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         check_same_data(self._checkpoint, recipe, dataset)
         return dataset
 
-    def detach(self, recipe: Recipe) -> None:
-        """Load the data, and hand the run to a standing cluster instead of running it. Blocks.
+    def cluster_can_drive(self, recipe: Recipe, *, required: bool) -> bool:
+        """Return True if the run joins a standing cluster that can drive it. This method blocks.
 
         Raises:
-            UserError: There is no such cluster or it has no storage, or the recipe is invalid.
-            NotReady: The cluster or its storage is unreachable.
+            UserError: That is ``required``, and not possible.
+            NotReady: That is ``required``, and the cluster is unreachable.
         """
-        from nodes.builtin.driver.detached.submitting import require_storage, submit_detached
-
         if recipe.follow.enabled:
-            raise UserError(
-                "--detach cannot follow a folder: run the command as a service, with --resume auto"
+            obstacle = "cannot follow a folder: run the command as a service, with --resume auto"
+        elif self._remote is not None:
+            obstacle = "needs a local directory as --output"
+        elif not self._joins(recipe):
+            obstacle = "needs a standing cluster or hosts: add --join, --zookeeper or --on ssh"
+        else:
+            from nodes.builtin.driver.detached.submitting import has_storage  # slow to import
+
+            try:
+                if run_loop(has_storage(recipe, self._join)):
+                    return True
+            except NotReady:
+                if required:  # or else the driver in this process waits for the cluster
+                    raise
+            obstacle = (
+                f"needs storage, but no shard of cluster {recipe.cluster.name} has cluster.storage: "
+                "set it on the shards, or train without --detach"
             )
-        if not self._joins(recipe):
-            raise UserError("--detach needs a standing cluster: add --join or --zookeeper")
-        if recipe.tracking != TrackingConfig():
-            raise UserError("tracking: a detached run cannot write to your trackers: unset it")
-        run_loop(require_storage(recipe, self._join))
-        plan = self._build_plan(self._load_task(recipe, None, None), None)
-        plan.spec(workers=1, min_workers=1, min_shards=1)  # reports mistakes here, not on a shard
-        _publish(plan.task.dataset, recipe.cluster.shared_cache)
-        run_loop(submit_detached(plan, self._join))
-        self.result.status, self.result.settings = "detached", recipe.dump()
+        if required:
+            raise UserError(f"--detach {obstacle}")
+        return False
+
+    @contextlib.contextmanager
+    def for_cluster(self, recipe: Recipe) -> Iterator[OpenRun]:
+        """Prepare the `inputs`, and yield the connection that submits them to the standing cluster."""
+        from nodes.builtin.driver.detached.submitting import cluster_of, submit_to_cluster
+
+        with self.inputs(recipe) as inputs:
+            target = cluster_of(recipe, self._join)
+            yield submit_to_cluster(
+                target, self.result.run, self.directory, inputs, self._checkpoint
+            )
 
     @contextlib.contextmanager
     def inputs(self, recipe: Recipe, dataset: Dataset | None = None) -> Iterator[RunInputs]:
@@ -199,6 +216,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         from nodes.builtin.driver.detached.submitting import DRIVER_MODULE, recipe_files
         from nodes.run import RunInputs, inputs_for_hosts
 
+        self._track(recipe.tracking, recipe.dump_for_model())
         joins = self._joins(recipe)
         if not joins:  # mistakes are reported here, and not on a host
             plan_peers(recipe, self.result.run, self.directory)
@@ -213,7 +231,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 yield RunInputs(recipe.dump(), files, DRIVER_MODULE)
             else:
                 yield inputs_for_hosts(recipe, files, DRIVER_MODULE, self.directory)
-        self._directory.keep()
 
     def _write_recipe(self, recipe: Recipe) -> None:
         """Save the explicitly set keys as the run's recipe file, unless the user wrote that file."""

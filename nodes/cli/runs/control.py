@@ -2,32 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import re
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from nodes.cli.runs.selection import Found, Run, call, find, look_up, resolve_run
-from paramserver.base import POLL_INTERVAL, echo
+from nodes.cli.runs.selection import Found, Run, call, find, resolve_run
+from nodes.run import ClusterRun, DetachedRun, Download, Watcher, read_marker
+from paramserver.base import echo
 from paramserver.cli import (
     ClusterOptions,
     ClusterTarget,
     Json,
     connect_operator,
     print_result,
-    run_operator,
 )
 from paramserver.client import Operator
 from paramserver.cluster import Records, read_map
 from paramserver.config import MAX_RATE
-from paramserver.errors import BadVersion, InvalidDocument, TryAgain, UserError
-from paramserver.training import ClusterRuns, discard
+from paramserver.errors import InvalidDocument, UserError
+from paramserver.training import ClusterRuns, RunState
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
-Outcome = tuple[Literal["ended", "discarded", "dequeued", "stopping"], str]
+REASON = "`paramserver runs stop`"
+Outcome = tuple[Literal["ended", "dequeued", "stopping"], str]
 """What `stop` did to a run, as a word for ``--json`` and as text to print after the run's name."""
 
 
@@ -38,9 +39,10 @@ def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) ->
         paramserver runs checkpoint
         paramserver runs checkpoint NAME --join 127.0.0.1:7000
     """
-    name, _, target = resolve_run(run, cluster, training=True)
+    selected = resolve_run(run, cluster, training=True)
+    name = selected.name
     echo(f"run {name}")
-    directory = run_operator(target, lambda operator: operator.checkpoint(echo))
+    directory = selected.operate(lambda operator: operator.checkpoint(echo))
     print_result({"run": name, "checkpoint": directory}, [directory], json_=json_)
 
 
@@ -63,7 +65,8 @@ def set_value(
         raise UserError("expected [RUN] KEY=VALUE: set one key at a time")
     key, _, text = assignment.partition("=")
     value = _parse_setting(key, text)
-    name, _, target = resolve_run(named[0] if named else None, cluster, training=True)
+    selected = resolve_run(named[0] if named else None, cluster, training=True)
+    name = selected.name
 
     async def change(operator: Operator) -> int | None:
         if isinstance(value, bool):
@@ -74,7 +77,7 @@ def set_value(
             return await operator.set_learning_rate(value)
         return None
 
-    step = run_operator(target, change)
+    step = selected.operate(change)
     start = "the next step or assignment" if step is None else f"step {step}"
     echo(
         f"run {name}: {key} = {text}{'' if isinstance(value, bool) else f' starting with {start}'}"
@@ -109,73 +112,64 @@ def _parse_setting(key: str, text: str) -> bool | int | float:
 
 
 def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
-    """Stop a run gracefully, so that its driver saves its model. A paused run is discarded.
+    """Stop a run gracefully, so that its driver saves its model.
 
     Examples:
         paramserver runs stop NAME --join 127.0.0.1:7000
     """
-    name, _, target = resolve_run(run, cluster)
+    selected = resolve_run(run, cluster)
+    name, directory, place = selected
 
-    async def request(runs: ClusterRuns) -> Outcome:
+    async def request(target: ClusterTarget, runs: ClusterRuns) -> Outcome:
         found = await find(runs, name)
         if found.state is not None and not found.state.ended:
-            await runs.stop(name)
-            found = await _wait_for_stop(runs, name, found)
-            if found.state is None or found.state.ended:
-                kept = ": `paramserver runs download` copies it" if found.state is not None else ""
-                return "ended", f"has ended{kept}"
+            return await _stop_detached(ClusterRun(name, directory, runs, target))
         return await _stop_attached(runs, target, name, found)
 
-    outcome, text = call(target, request)
+    if isinstance(place, ClusterTarget):
+        outcome, text = call(place, partial(request, place))
+    elif isinstance(place, RunState):
+        outcome = "ended"
+        text = "has already ended"
+    else:
+        outcome, text = selected.call(_stop_detached)
     echo(f"run {name} {text}")
     print_result({"run": name, "outcome": outcome}, [], json_=json_)
 
 
-async def _wait_for_stop(runs: ClusterRuns, run: str, found: Found) -> Found:
-    """Wait until a run that the cluster stores has ended, after it was asked to stop.
-
-    The wait also ends if the process that submitted the run turns out to be driving it. That process
-    does not read stop requests from the storage, so the caller must stop it directly.
-    """
-    said = None
-    while (state := found.state) and not state.ended:
-        if state.needs_driver:
-            notice = f"stopping run {run}: waiting for a shard to start its driver"
-        else:
-            notice = f"stopping run {run}; it stops even if you interrupt this command"
-        if notice != said:
-            said = notice
-            echo(notice)
-        await asyncio.sleep(POLL_INTERVAL)
-        found = await look_up(runs, run)
-    return found
+async def _stop_detached(run: DetachedRun) -> Outcome:
+    """Stop a detached run, and wait until it has ended. That may need a new driver first."""
+    echo(f"stopping run {run.name}")
+    marker = read_marker(run.directory)
+    with contextlib.ExitStack() as stack:
+        lock = None
+        if marker is not None and marker.run == run.name:
+            lock = stack.enter_context(Download(run.name, run.directory))
+        watcher = Watcher(run, None, lock, copies=False)
+        watcher.outages = 2  # a takeover begins only after the first
+        watcher.stop(REASON)
+        await watcher.watch()
+    return "ended", "has ended: `paramserver runs download` copies it"
 
 
 async def _stop_attached(
     runs: ClusterRuns, target: ClusterTarget, run: str, found: Found
 ) -> Outcome:
-    """Stop a run whose driver is the process that submitted it, and return what happened.
-
-    A run that has no driver is discarded, and a queued run is taken out of the queue.
-    """
-    records, reason = runs.coordinator.records, "`paramserver runs stop`"
-    state, document, spec, driven = found
-    if document is None or spec is None:
+    """Stop a run whose driver is the process that submitted it, or take it out of the queue."""
+    records = runs.coordinator.records
+    state, spec, driven = found
+    if spec is None:
         return "ended", "has already ended"
-    if not driven:
-        try:
-            await discard(records, document, spec, f"run {run} was discarded by {reason}")
-        except BadVersion:
-            raise TryAgain(f"run {run} has just been picked up: repeat this command") from None
-        return "discarded", "had no driver: discarded its state in the cluster"
     if await _is_queued(records, run):
         text = "was taken out of the queue"
-        await records.put_withdrawal(run, spec.attempt, f"run {run} {text} by {reason}")
+        await records.put_withdrawal(run, spec.attempt, f"run {run} {text} by {REASON}")
         return "dequeued", text
     if state is not None and state.ended and state.tenure == spec.tenure:
         return "ended", "has already ended"  # its driver is about to withdraw it
+    if not driven:
+        return "stopping", f"has lost its driver, and ends within {spec.recovery_timeout:g} s"
     async with connect_operator(target, await runs.coordinator.members.read()) as operator:
-        await operator.stop(reason)
+        await operator.stop(REASON)
     return "stopping", "is stopping: the process that submitted it saves its model"
 
 

@@ -2,34 +2,42 @@
 
 from __future__ import annotations
 
-import asyncio
-import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from nodes.builtin import check_directory, download_run, read_result
 from nodes.cli import options
-from nodes.cli.runs.selection import RUN_HELP, Run, call, find, parse_run, resolve_run, stored_row
+from nodes.cli.runs.selection import (
+    RUN_HELP,
+    Run,
+    call,
+    find_own_run,
+    parse_run,
+    resolve_run,
+    stored_row,
+)
 from nodes.cli.train import foreground
-from nodes.run import CheckpointConfig, parse_path, upload_run
-from paramserver.base import POLL_INTERVAL, echo, escape_controls, run_loop
+from nodes.run import (
+    CheckpointConfig,
+    Download,
+    OutputReader,
+    Watcher,
+    parse_path,
+    upload_run,
+)
+from paramserver.base import echo, escape_controls, run_loop
 from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
-from paramserver.cli import ClusterOptions, Json, confirm_deletion, print_result
+from paramserver.cli import ClusterOptions, Json, confirm_deletion, print_result, resolve_cluster
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode
-from paramserver.training import LOG_FILE, ClusterRuns, Result, RunState
-from paramserver.training.detached.messages import Part
+from paramserver.training import ClusterRuns, Result, RunState
 
 Directory = Annotated[
     Path | None,
     typer.Option("--output", help="Its directory. Default: RUN if that is one, or runs/NAME."),
 ]
-LOG_NAME = re.compile(LOG_FILE.format(r"(\d+)"))
 
 
 def logs(
@@ -42,72 +50,32 @@ def logs(
     Examples:
         paramserver runs logs NAME --follow --join 127.0.0.1:7000
     """
-    name, _, target = resolve_run(run, cluster)
-
-    async def show(runs: ClusterRuns) -> None:
-        await _require_stored(runs, name)
-        await _show_logs(
-            runs, name, lambda line: print(escape_controls(line), flush=True), follow=follow
-        )
-
-    call(target, show)
-
-
-async def _require_stored(runs: ClusterRuns, run: str) -> None:
-    state = (await find(runs, run)).state
-    if state is None:
-        raise UserError(
-            f"run {run} is not detached: its files are on the machine that submitted it"
-        )
-
-
-async def _show_logs(
-    runs: ClusterRuns, run: str, write: Callable[[str], None], *, follow: bool
-) -> None:
-    """Download the output of a detached run's drivers, and pass it to ``write`` line by line.
-
-    The output of earlier drivers comes first. With ``follow``, continue until the run ends.
-    """
-    shown: dict[str, int] = {}
-
-    async def show_new(files: Mapping[str, Sequence[Part]]) -> None:
-        tenures = {int(found[1]): name for name in files if (found := LOG_NAME.fullmatch(name))}
-        for _, name in sorted(tenures.items()):
-            start, end, text = shown.get(name, 0), 0, bytearray()
-            for part in files[name]:
-                if (end := end + part.size) > start:
-                    text += (await runs.read_part(run, part))[max(start - end + part.size, 0) :]
-            del text[text.rfind(b"\n") + 1 :]
-            shown[name] = start + len(text)
-            for line in text.decode(errors="replace").splitlines():
-                write(line)
-
-    waited_for = None
-    while not (state := await runs.read(run, show_new)).ended and follow:
-        if state.waits_for not in (None, waited_for):
-            echo(f"run {run} is waiting for {state.waits_for}")
-        waited_for = state.waits_for
-        await asyncio.sleep(POLL_INTERVAL)
+    selected = resolve_run(run, cluster)
+    output = OutputReader(lambda _, text: print(escape_controls(text), flush=True))
+    if isinstance(selected.place, RunState):
+        run_loop(output.show_downloaded(selected.directory))
+    else:
+        selected.call(lambda opened: Watcher(opened, output, follow=follow).watch())
 
 
 def download(
     cluster: ClusterOptions, run: Run = None, output: Directory = None, json_: Json = False
 ) -> None:
-    """Copy a detached run's directory from the cluster, and print its path.
+    """Copy a detached run's directory to this machine, and print its path.
 
     A run that has not ended has no model yet. Its newest checkpoint is copied in either case.
 
     Examples:
         paramserver runs download NAME --join 127.0.0.1:7000
     """
-    name, directory, target = resolve_run(run, cluster)
-    directory = output or directory
-
-    async def copy(runs: ClusterRuns) -> RunState:
-        await _require_stored(runs, name)
-        return await download_run(runs, name, directory)
-
-    state = call(target, copy)
+    selected = resolve_run(run, cluster)
+    name = selected.name
+    directory = output or selected.directory
+    if isinstance(selected.place, RunState) and directory.resolve() == selected.directory.resolve():
+        state = selected.place
+    else:
+        with Download(name, directory) as copy:
+            state = selected.call(lambda opened: Watcher(opened, None, copy, follow=False).watch())
     if state.status != "done":
         kept = f"checkpoint {state.checkpoint}" if state.checkpoint else "no checkpoint"
         echo(f"run {name} is {state.status}, and has {kept}".replace("is failed", "failed"))
@@ -185,27 +153,33 @@ def delete(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     json_: Json = False,
 ) -> None:
-    """Delete a run's model, checkpoint and logs from the cluster's storage. It must have ended.
+    """Delete a run's model, checkpoint and logs from its cluster or its hosts. It must have ended.
 
     Its directory on this machine is kept.
 
     Examples:
         paramserver runs delete NAME --join 127.0.0.1:7000
     """
-    if cluster.join is None and cluster.load().cluster.zookeeper.address is None:
+    own = find_own_run(run, cluster)
+    if own is not None and isinstance(own.place, RunState):
+        own = None  # a cluster may still have it
+    if own is None and cluster.join is None and cluster.load().cluster.zookeeper.address is None:
         raise UserError(
             "this command deletes a run from a cluster's storage: pass --join or --zookeeper; to "
             "delete a local run, remove its directory"
         )
-    name, _, target = resolve_run(run, cluster)
+    name, _ = parse_run(run)
 
     async def request(runs: ClusterRuns) -> None:
         if not await runs.hosts():
-            raise UserError(f"no shard of cluster {target.cluster.name} has cluster.storage")
+            raise UserError("no shard of the cluster has cluster.storage")
         await runs.delete(name)
 
-    confirm_deletion(f"the cluster's model, checkpoints and logs of run {name}", yes=yes)
-    call(target, request)
+    confirm_deletion(f"the stored model, checkpoints and logs of run {name}", yes=yes)
+    if own is not None:
+        own.call(lambda opened: opened.delete())
+    else:
+        call(resolve_cluster(cluster, name), request)
     echo(f"deleted run {name}")
     print_result({"run": name}, [], json_=json_)
 
@@ -217,27 +191,21 @@ def attach(
     json_: Json = False,
     progress: options.ShowProgress = ProgressMode.AUTO,
 ) -> None:
-    """Follow a detached run to its end and download it, or drive a paused run from here.
+    """Follow a detached run to its end, and keep its directory on this machine up to date.
 
-    Ctrl-C leaves a detached run running. A paused run needs its directory and its prepared data, so
-    attach on the machine that submitted it.
+    Ctrl-C leaves the run running.
 
     Examples:
         paramserver runs attach NAME --join 127.0.0.1:7000
     """
-    name, directory, target = resolve_run(run, cluster)
-    directory = output or directory
-
-    async def follow(runs: ClusterRuns) -> RunState:
-        await _require_stored(runs, name)
-        check_directory(directory, name)  # now, not after hours of training
-        await _show_logs(runs, name, echo, follow=True)
-        return await download_run(runs, name, directory)
-
-    result = Result(name, "")
-    with foreground(result, json_=json_, progress=progress):
-        found = call(target, follow)
-        ended = read_result(found, directory)
-        for field in fields(result):
-            setattr(result, field.name, getattr(ended, field.name))
-        result.raise_if_failed()
+    selected = resolve_run(run, cluster)
+    directory = output or selected.directory
+    with foreground(Result(selected.name, ""), json_=json_, progress=progress) as command:
+        attached = command.attach(has_submitted=False)
+        if (
+            isinstance(selected.place, RunState)
+            and directory.resolve() == selected.directory.resolve()
+        ):
+            attached.replay(selected.place, directory)
+        else:
+            attached.follow(selected.open(), lambda opened: Download(opened.name, directory))

@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict
 
 from nodes.builtin import JOURNAL_FILE
 from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows
-from nodes.run import AUTH_FILE, RECIPE_FILE, parse_path
+from nodes.run import AUTH_FILE, RECIPE_FILE, parse_path, read_marker
 from paramserver.base import echo, format_columns, open_file, pluralize
 from paramserver.checkpoint import CHECKPOINTS_DIR, ObjectUrl
 from paramserver.cli import ClusterOptions, Json, print_result, resolve_cluster
@@ -28,7 +28,7 @@ from paramserver.config import (
     read_document,
 )
 from paramserver.errors import ConfigurationError, UserError
-from paramserver.training import EVENTS_FILE, LOCK_FILE, LOG_FILE, RESULT_FILE, RUNS, is_locked
+from paramserver.training import EVENTS_FILE, LOCK_FILE, RESULT_FILE, RUNS, is_locked
 
 RUN_FILES = (LOCK_FILE, EVENTS_FILE, RESULT_FILE, CHECKPOINTS_DIR)
 """A directory that contains any of these is a run directory."""
@@ -135,7 +135,11 @@ def _local_row(path: Path) -> dict[str, Any]:
     outcome = _outcome(path, running)
     recipe = _recipe(path)
     command = None
-    if not running and outcome.status != "done" and (spec := read_checkpoint_spec(path)):
+    if (
+        not running
+        and outcome.status not in ("done", "detached")
+        and (spec := read_checkpoint_spec(path))
+    ):
         command = spec.RESUME_COMMAND.format(shlex.quote(str(path)))
     if command is not None and recipe.get(AUTH_KEY):  # a checkpoint has no credentials
         command += f" --set {AUTH_FILE}=FILE"
@@ -161,14 +165,15 @@ def _recipe(path: Path) -> dict[Key, object]:
 
 def _outcome(path: Path, running: bool) -> Outcome:
     """Return a run's result, or its progress at the last logged event if it has no result."""
-    if not running and os.path.lexists(path / RESULT_FILE):
+    marker = read_marker(path)
+    is_detached = marker is not None and marker.final is None
+    if not running and not is_detached and os.path.lexists(path / RESULT_FILE):
         try:
             with open_file(path / RESULT_FILE) as file:
                 return Outcome.model_validate_json(file.read(MAX_DOCUMENT_BYTES))
         except (OSError, ValueError):
             return Outcome(status=f"{RESULT_FILE} is corrupt")
-    # Only a detached run has the logs of drivers, and it may still be training on its cluster.
-    idle = "downloaded" if any(path.glob(LOG_FILE.format("[0-9]*"))) else "interrupted"
+    idle = "detached" if is_detached else "interrupted"
     status = "running" if running else idle
     with contextlib.suppress(
         OSError, ValueError, RecursionError, LookupError, TypeError, AttributeError

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
 
 import typer
 
-from nodes.run import RECIPE_FILE, RECIPE_HEADER
+from nodes.run import (
+    RECIPE_FILE,
+    RECIPE_HEADER,
+    ClusterRun,
+    DetachedRun,
+    OpenRun,
+    final_state,
+    read_marker,
+)
 from paramserver.base import open_file, run_loop
 from paramserver.checkpoint import newest_manifest
 from paramserver.cli import (
     ClusterOptions,
     ClusterTarget,
+    connect_operator,
     interruptible,
     resolve_cluster,
     run_operator,
 )
 from paramserver.client import Operator
-from paramserver.cluster import Document, is_name
+from paramserver.cluster import is_name
 from paramserver.config import RunSpec
 from paramserver.errors import ParamserverError, UserError
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
@@ -43,18 +52,66 @@ class SelectedRun(NamedTuple):
     Attributes:
         name: The run's name.
         directory: Its directory on this machine, which may not exist yet.
-        target: Its cluster.
+        place: Its cluster, or the connection to its own hosts, or else the state in which it has ended
+            if ``directory`` has its complete download.
     """
 
     name: str
     directory: Path
-    target: ClusterTarget
+    place: ClusterTarget | OpenRun | RunState
+
+    @contextlib.asynccontextmanager
+    async def open(self) -> AsyncIterator[DetachedRun]:
+        """Connect to the run; raise `UserError` unless it is a detached run that is still stored."""
+        place = self.place
+        if isinstance(place, RunState):
+            raise UserError(f"run {self.name} has ended, and its files are in {self.directory}")
+        if not isinstance(place, ClusterTarget):
+            async with place as run:
+                yield run
+            return
+        async with connect_stored_runs(place.cluster, place.join, place.secret) as runs:
+            if (await find(runs, self.name)).state is None:
+                raise UserError(
+                    f"run {self.name} is not detached: its files are on the machine that submitted it"
+                )
+            yield ClusterRun(self.name, self.directory, runs, place)
+
+    def call(self, request: Callable[[DetachedRun], Awaitable[T]]) -> T:
+        """Run ``request`` with the connection of `open`, and return its result."""
+
+        async def connected() -> T:
+            async with self.open() as run:
+                return await request(run)
+
+        with interruptible():
+            return run_loop(connected())
+
+    def operate(self, request: Callable[[Operator], Awaitable[T]]) -> T:
+        """Run ``request`` with an operator of the cluster that trains the run, detached or not."""
+        if isinstance(self.place, ClusterTarget):
+            return run_operator(self.place, request)
+
+        async def connected(run: DetachedRun) -> T:
+            async with connect_operator(await run.operator_target()) as operator:
+                return await request(operator)
+
+        return self.call(connected)
+
+
+def find_own_run(run: str | None, cluster: ClusterOptions) -> SelectedRun | None:
+    """Return the detached run that RUN selects without any cluster, if there is one."""
+    if run is None or cluster.join or cluster.zookeeper or cluster.config:
+        return None
+    name, directory = parse_run(run)
+    state = final_state(directory, name)
+    return SelectedRun(name, directory, state) if state is not None else None
 
 
 def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = False) -> SelectedRun:
     """Return the run that the argument RUN and the cluster options select.
 
-    Without cluster options, the run must be in progress on this machine.
+    Without cluster options, the run must be in progress on this machine, or be known to `find_own_run`.
 
     Args:
         run: The argument RUN. If it is omitted, the result is the cluster's only run that has not
@@ -66,6 +123,8 @@ def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = Fa
         UserError: ``run`` is invalid, or it is omitted and there is not exactly one candidate.
         NotReady: The cluster is unreachable, or has no matching run in progress.
     """
+    if (own := find_own_run(run, cluster)) is not None:
+        return own
     name, directory = parse_run(run) if run is not None else (None, None)
     target = resolve_cluster(cluster, name)
 
@@ -84,7 +143,8 @@ def parse_run(run: str) -> tuple[str, Path]:
         UserError: ``run`` is neither a run's directory nor a valid name.
     """
     path = Path(run)
-    name = _recipe_run(path)
+    marker = read_marker(path)
+    name = marker.run if marker is not None else _recipe_run(path)
     if not name and (spec := read_checkpoint_spec(path)) is not None:
         name = spec.name
     if not name and path.parent == RUNS:  # it has no files yet, or is about to be downloaded
@@ -137,35 +197,24 @@ class Found(NamedTuple):
 
     Attributes:
         state: The run's state in the cluster's storage.
-        document: Its document in the coordinator.
-        spec: The specification in that document.
+        spec: Its specification in the coordinator.
         driven: True if the driver that the specification names is a member of the cluster.
     """
 
     state: RunState | None
-    document: Document | None
     spec: RunSpec | None
     driven: bool
 
 
-async def look_up(runs: ClusterRuns, name: str, *, stored: bool = True) -> Found:
-    """Return what the cluster knows about the run ``name``, and whether its driver is alive.
-
-    The coordinator is always asked. The cluster's storage is asked too if ``stored`` is true.
-    """
-    state = await runs.state(name) if stored else None
-    document, spec = await read_submitted(runs.coordinator.records, name)
+async def find(runs: ClusterRuns, name: str) -> Found:
+    """Return what the cluster knows about a run; raise `UserError` if that is nothing."""
+    state = await runs.state(name) if await runs.hosts() else None
+    _, spec = await read_submitted(runs.coordinator.records, name)
+    if state is None and spec is None:
+        raise UserError(f"the cluster has no run {name}: `paramserver runs` with --join lists them")
     members = await runs.coordinator.members.read()
     driven = spec is not None and any(one.id == spec.driver for one in members)
-    return Found(state, document, spec, driven)
-
-
-async def find(runs: ClusterRuns, name: str) -> Found:
-    """Look a run up; raise `UserError` if the cluster does not know it."""
-    found = await look_up(runs, name, stored=bool(await runs.hosts()))
-    if found.state is None and found.spec is None:
-        raise UserError(f"the cluster has no run {name}: `paramserver runs` with --join lists them")
-    return found
+    return Found(state, spec, driven)
 
 
 async def read_rows(runs: ClusterRuns) -> list[dict[str, object]]:

@@ -90,12 +90,6 @@ class ScriptSession(Session[ScriptPlan]):
         """
         self._show = show
         self._describe(config, script)
-        parameters = {
-            "script": shlex.join(script),
-            "mode": config.mode,
-            **config.train.model_dump(),
-        }
-        self._track(config.tracking, parameters)
         self._joined = self._joins(config)
         if not self._joined:  # a run's own cluster has a secret instead of certificates
             cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
@@ -152,7 +146,6 @@ class ScriptSession(Session[ScriptPlan]):
         if self._checkpoint is not None:
             files |= checkpoint_files(Resume(self._checkpoint).verified().checkpoint)
         yield inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)
-        self._directory.keep()
 
     def _describe(self, config: ScriptConfig, script: Sequence[str]) -> None:
         self._config = config
@@ -165,6 +158,12 @@ class ScriptSession(Session[ScriptPlan]):
             "script_hash": script_hash(script),
             **config.dump(),
         }
+        parameters = {
+            "script": shlex.join(script),
+            "mode": config.mode,
+            **config.train.model_dump(),
+        }
+        self._track(config.tracking, parameters)
 
     def _take_project(self) -> DriverProject | None:
         """Take the project's snapshot, unless only the pods' image has the script."""

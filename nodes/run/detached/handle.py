@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from nodes.run.options import join_options
 from paramserver.cli import ClusterTarget
 from paramserver.training import ClusterRuns, StoredRuns
 from paramserver.training.detached.messages import Part
@@ -67,17 +68,12 @@ class ClusterRun:
     """A `DetachedRun` on a standing cluster."""
 
     def __init__(
-        self,
-        name: str,
-        directory: Path,
-        runs: ClusterRuns,
-        target: ClusterTarget,
-        options: Sequence[str],
+        self, name: str, directory: Path, runs: ClusterRuns, target: ClusterTarget
     ) -> None:
         self.name = name
         self.directory = directory
         self.runs: StoredRuns = runs
-        self.options = options
+        self.options: Sequence[str] = join_options(target.cluster, target.join)
         self.receiver: Receiver | None = None
         self._target = target
 

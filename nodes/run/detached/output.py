@@ -14,16 +14,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
+import re
 import sys
+import threading
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 
-from paramserver.base import echo
-from paramserver.monitor import ProgressLines
-from paramserver.training import PROGRESS_FILE, Event
+from paramserver.base import echo, format_bytes
+from paramserver.monitor import ProgressDisplay, ProgressLines
+from paramserver.training import LOG_FILE, PROGRESS_FILE, Event, RunView
 
 KINDS = ("stdout", "stderr", "progress")
 WRITE_INTERVAL = 0.5
 """The least seconds between two versions of `PROGRESS_FILE`."""
+READ_BYTES = 4 << 20
+_LOG_NAME = re.compile(LOG_FILE.format("[0-9]+"))
 
 
 def parse_line(line: str) -> tuple[str | None, str]:
@@ -78,3 +84,90 @@ class DriverOutput(ProgressLines):
             part = self._path.with_suffix(".part")
             part.write_text(json.dumps(self._document))
             part.replace(self._path)
+
+
+class OutputReader:
+    """Shows the output of a run's drivers, each line once, and the earlier drivers first.
+
+    Args:
+        write: Takes what `parse_line` returns. It is called on a thread, and may block.
+        backlog: How many bytes to show of what was printed before the first call; None shows all.
+        display: The progress bar, if there is one.
+    """
+
+    def __init__(
+        self,
+        write: Callable[[str | None, str], None],
+        backlog: int | None = None,
+        display: ProgressDisplay | None = None,
+    ) -> None:
+        self._write = write
+        self._backlog = backlog
+        self._display = display
+        self._writing = threading.Lock()
+        self._offsets: dict[str, int] = {}
+        self._cut: str | None = None  # the log whose offset is in the middle of a skipped line
+
+    async def show(self, view: RunView) -> None:
+        """Show what is new in a stored run."""
+        sizes = {name: sum(part.size for part in parts) for name, parts in view.files.items()}
+        await self._show(sizes, view.read, has_ended=view.state.ended)
+        if self._display is not None and PROGRESS_FILE in view.files:
+            document = json.loads(await view.read(PROGRESS_FILE))
+            self._display.show_script_status(document["script_status"])
+            if document["run"] is not None:
+                self._display({"kind": "progress", "run": document["run"]})
+
+    async def show_downloaded(self, directory: Path) -> None:
+        """Show the rest from the complete download of a run."""
+
+        async def read(name: str, start: int, size: int) -> bytes:
+            with (directory / name).open("rb") as file:
+                return os.pread(file.fileno(), size, start)
+
+        await self._show(_log_sizes(directory), read, has_ended=True)
+
+    async def _show(
+        self,
+        sizes: Mapping[str, int],
+        read: Callable[[str, int, int], Awaitable[bytes]],
+        *,
+        has_ended: bool,
+    ) -> None:
+        names = sorted(filter(_LOG_NAME.fullmatch, sizes), key=lambda name: (len(name), name))
+        if self._backlog is not None:
+            self._skip(names, sizes, sum(sizes[name] for name in names) - self._backlog)
+            self._backlog = None
+        for name in names:
+            # A takeover may shorten a log, but the next driver then writes to another one.
+            while (start := self._offsets.get(name, 0)) < sizes[name]:
+                text = await read(name, start, READ_BYTES)
+                end = text.rfind(b"\n") + 1
+                if not end and (has_ended or name != names[-1] or len(text) == READ_BYTES):
+                    end = len(text)
+                if not end:
+                    break
+                self._offsets[name] = start + end
+                lines = text[:end].decode(errors="replace").removesuffix("\n").split("\n")
+                if name == self._cut:
+                    self._cut = None
+                    del lines[0]
+                await asyncio.to_thread(self._write_lines, lines)
+
+    def _skip(self, names: Sequence[str], sizes: Mapping[str, int], size: int) -> None:
+        if size > 0:
+            echo(f"skipping {format_bytes(size)} of output: `paramserver runs logs` prints it all")
+        for name in names:
+            if size > 0:
+                self._offsets[name] = min(size, sizes[name])
+                self._cut = name
+            size -= sizes[name]
+
+    def _write_lines(self, lines: Sequence[str]) -> None:
+        with self._writing:  # the thread of a cancelled call may still be writing
+            for line in lines:
+                self._write(*parse_line(line))
+
+
+def _log_sizes(directory: Path) -> dict[str, int]:
+    return {path.name: path.stat().st_size for path in directory.glob(LOG_FILE.format("*"))}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 from paramserver.monitor.events.event_log import progress_interval
 from paramserver.training import Event
@@ -55,10 +56,25 @@ class Curves:
             moved = run["steps"] != self._progress_step
             if run["phase"] == "train" and run["metrics"] and moved and not recent:
                 self._progress_step, self._progress_time = run["steps"], now
-                values = _named(_section("recent", run["pretraining"]), run["metrics"])
-                values["samples_per_second"] = run["samples_per_second"]
-                return Points(run["steps"], now, values | {"workers": len(run["workers"])})
+                return _recent(run, run["steps"], len(run["workers"]), now)
         return None
+
+    def logged_points(self, line: Mapping[str, Any]) -> Points | None:
+        """Like `points`, for a line of the run's event log."""
+        if line["kind"] == "progress":
+            points = _recent(line, line["step"], line["workers"], line["time"])
+            return points if line["metrics"] else None
+        if line["kind"] == "end":
+            metrics = line["test_metrics"].items()
+            tested = {name: value for name, value in metrics if isinstance(value, float)}
+            return Points(line["step"], line["time"], _named("test", tested)) if tested else None
+        return self.points(cast("Event", line), line["time"])
+
+
+def _recent(status: Mapping[str, Any], step: int, workers: int, now: float) -> Points:
+    values = _named(_section("recent", status.get("pretraining")), status["metrics"])
+    values["samples_per_second"] = status["samples_per_second"]
+    return Points(step, now, values | {"workers": workers})
 
 
 def _section(name: str, pretraining: str | None) -> str:
@@ -69,5 +85,8 @@ def _section(name: str, pretraining: str | None) -> str:
     return name if pretraining is None else f"pretraining/{pretraining}/{name}"
 
 
-def _named(section: str, metrics: Mapping[str, float]) -> dict[str, float]:
-    return {f"{section}/{name}": value for name, value in metrics.items()}
+def _named(section: str, metrics: Mapping[str, float | None]) -> dict[str, float]:
+    """Return the values by the names of their curves. The event log has None in place of NaN."""
+    return {
+        f"{section}/{name}": math.nan if value is None else value for name, value in metrics.items()
+    }

@@ -6,8 +6,8 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
 
 from paramserver.base import echo
 from paramserver.monitor.tracking.curves import Curves, Points
@@ -57,7 +57,7 @@ class Tracker:
         self._writer, self._warn, self._limit = writer, warn, limit
         self._curves = Curves()
         self._queue: deque[Points] = deque()
-        self._status = "failed"
+        self._status: str | None = "failed"
         self._ended = threading.Event()
         self._problem: str | None = None
         self._warned = False
@@ -66,14 +66,27 @@ class Tracker:
 
     def __call__(self, event: Event) -> None:
         """Queue the points of an event. Never blocks."""
-        if (points := self._curves.points(event, time.time())) is not None:
+        self._add(self._curves.points(event, time.time()))
+        if event["kind"] == "end":
+            self.end(event["result"].status)
+
+    def replay(self, line: Mapping[str, Any]) -> None:
+        """Queue the points of a line in the event log of a detached run, which goes on until `end`."""
+        self._status = None
+        self._add(self._curves.logged_points(line))
+
+    def end(self, status: str) -> None:
+        """Record that the run has ended with ``status``."""
+        self._status = status
+        self._ended.set()
+        self._add(None)
+
+    def _add(self, points: Points | None) -> None:
+        if points is not None:
             if len(self._queue) < self._limit:
                 self._queue.append(points)
             else:
                 self._problem = self._problem or "it is too slow"
-        if event["kind"] == "end":
-            self._status = event["result"].status
-            self._ended.set()
         if self._thread.ident is None:
             self._thread.start()
         self._report()
@@ -104,7 +117,8 @@ class Tracker:
             self._attempt(self._write)
             self._ended.wait(WRITE_INTERVAL)
         self._attempt(self._write)
-        self._attempt(lambda: self._writer.finish(self._status))
+        if (status := self._status) is not None:
+            self._attempt(lambda: self._writer.finish(status))
 
     def _write(self) -> None:
         if batch := [self._queue.popleft() for _ in range(len(self._queue))]:

@@ -7,13 +7,13 @@ import contextlib
 import io
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
-from paramserver.base import echo, gather_or_cancel, new_identity, open_atomic
-from paramserver.checkpoint import decode_manifest
+from paramserver.base import content_hash, echo, gather_or_cancel, new_identity, open_atomic
 from paramserver.cluster import Coordinator, MemberInfo, connect_observer
 from paramserver.config import ClusterConfig, ClusterSecret
 from paramserver.errors import (
@@ -36,13 +36,12 @@ from paramserver.training.detached.messages import (
     ReadCheckpointFile,
     ReadPart,
     ReadStates,
+    ReadTail,
     StopStoredRun,
     StoredStates,
     SubmitRun,
 )
 from paramserver.training.detached.stored import (
-    CHECKPOINT_PREFIX,
-    MANIFEST_FILE,
     PART_BYTES,
     Index,
     RunState,
@@ -55,8 +54,30 @@ from paramserver.training.transfer import MAX_REQUESTS, OnProgress, RangedTransf
 
 NOTICE_AFTER = 3.0
 """Seconds after which the user is told about a failing request. A switch of shards takes less."""
-MAX_STALE_READS = 10
-"""How often a client tries to read a run whose driver keeps replacing its files."""
+MAX_TAIL_BYTES = 256 << 10
+"""The largest read that may overtake the transfer of a model."""
+
+
+class RunUnreachable(NotReady):
+    """No server of a detached run has replied for ``cluster.recovery_timeout``."""
+
+
+@dataclass(frozen=True)
+class RunView:
+    """One state of a stored run, the parts of the files that it lists, and the client that read it."""
+
+    runs: StoredRuns
+    state: RunState
+    files: Mapping[str, Sequence[Part]]
+
+    async def read(self, name: str, start: int = 0, size: int = MAX_PART_BYTES) -> bytes:
+        """Return up to ``size`` bytes of a file from ``start`` on, or none if there is no such file."""
+        content = bytearray()
+        for part in self.files.get(name, ()):
+            if start < part.size and len(content) < size:
+                content += await self.runs.read_part(self.state.run, part, max(start, 0))
+            start -= part.size
+        return bytes(content[:size])
 
 
 @contextlib.asynccontextmanager
@@ -80,7 +101,7 @@ async def connect_stored_runs(
 class StoredRuns:
     """A client of the runs in a storage. It needs no access to the storage itself.
 
-    All methods raise `NotReady` if no server replies for ``cluster.recovery_timeout``.
+    All methods raise `RunUnreachable` if no server replies for ``cluster.recovery_timeout``.
 
     Args:
         locate: Returns the addresses that serve the runs now. It is called before the first request and
@@ -88,6 +109,9 @@ class StoredRuns:
         pool: Connections to those addresses.
         cluster: Supplies the timeouts.
         place: Names the storage in messages.
+
+    Attributes:
+        received: The number of bytes downloaded so far.
     """
 
     def __init__(
@@ -98,6 +122,7 @@ class StoredRuns:
         place: str = "the cluster's storage",
     ) -> None:
         self.place = place
+        self.received = 0
         self._locate = locate
         self._pool = pool
         self._cluster = cluster
@@ -169,67 +194,58 @@ class StoredRuns:
         """Delete a run's files; raise `UserError` if it has not ended, or has none."""
         await self._request(DeleteStoredRun(run))
 
-    async def read_part(self, run: str, part: Part) -> bytearray:
-        """Download one piece of a run's file, and verify it against its hash.
+    async def read_part(self, run: str, part: Part, start: int = 0) -> bytearray:
+        """Download one piece of a run's file from ``start`` on. A whole piece is verified.
 
         Raises `BlobUnavailable` if the run's driver has replaced that piece.
         """
-        content = bytearray(part.size)
-        await self._request(ReadPart(run, part), into=[memoryview(content)])
-        verify(part, content, run)
+        if part.size - start <= MAX_TAIL_BYTES:
+            content = bytearray(part.size - start)
+            await self._request(ReadTail(run, part, start), into=[memoryview(content)])
+        else:
+            content = bytearray(part.size)
+            await self._request(ReadPart(run, part), into=[memoryview(content)])
+            del content[:start]
+        self.received += len(content)
+        if not start:
+            verify(part, content, run)
         return content
 
-    async def read(
-        self, run: str, visit: Callable[[Mapping[str, Sequence[Part]]], Awaitable[None]]
-    ) -> RunState:
-        """Call ``visit`` with the parts of each of a run's files, and return the run's state.
+    async def complete_part(self, run: str, part: Part, head: bytes) -> bytes:
+        """Return a verified piece of a file. If it begins with ``head``, only the rest is sent."""
+        if len(head) < part.size:
+            head += await self.read_part(run, part, len(head))
+        if content_hash(head) == part.digest:
+            return head
+        return bytes(await self.read_part(run, part))
 
-        If the driver replaces a file meanwhile, ``visit`` is called again with the new files.
+    async def view(self, run: str, previous: RunView | None = None, pin: str = "") -> RunView:
+        """Return a run's current state with its files, which is ``previous`` if nothing has changed.
 
         Raises:
             UserError: The storage has no such run.
-            BlobUnavailable: A part is damaged.
+            BlobUnavailable: The run's index is damaged.
         """
-        stale_reads = 0
-        while True:
-            if (state := await self.state(run, pin="read")) is None:
-                raise UserError(
-                    f"the cluster has no detached run {run}: `paramserver runs` lists them"
-                )
+        stale = None
+        while (state := await self.state(run, pin)) is not None:
+            if previous is not None and previous.state == state:
+                return previous
             try:
                 content = await self.read_part(run, state.index) if state.index else b"{}"
-                await visit(parse(Index, content, f"the index of run {run}").files)
-                return state
             except BlobUnavailable:
-                if (stale_reads := stale_reads + 1) >= MAX_STALE_READS:
+                if state != stale:  # the driver has just replaced the index
+                    stale = state
+                    pin = pin or "index"
+                    continue
+                if state.ended or previous is None:
                     raise
+                return previous
+            return RunView(self, state, parse(Index, content, f"the index of run {run}").files)
+        raise UserError(f"there is no run {run} on {self.place}: `paramserver runs` lists the runs")
 
-    async def download(self, run: str, directory: Path) -> RunState:
-        """Copy a run's files into a directory, and return their state; raises like `read`.
-
-        The files of its newest checkpoint get the `CHECKPOINT_PREFIX`, and are not verified yet.
-        """
-        done: dict[str, Sequence[Part]] = {}
-
-        async def copy(files: Mapping[str, Sequence[Part]]) -> None:
-            for name, parts in sorted(files.items()):
-                if done.get(name) != parts:
-                    (directory / name).parent.mkdir(parents=True, exist_ok=True)
-                    await self._download_file(
-                        directory / name, [ReadPart(run, one) for one in parts]
-                    )
-                    done[name] = parts
-            if MANIFEST_FILE in files:
-                await self._download_checkpoint(run, directory)
-
-        return await self.read(run, copy)
-
-    async def _download_checkpoint(self, run: str, directory: Path) -> None:
-        manifest = decode_manifest((directory / MANIFEST_FILE).read_bytes())
-        folders = manifest.folders
-        for name, (size, _) in manifest.files.items():
-            path = directory / f"{CHECKPOINT_PREFIX}{name}"
-            await self.download_checkpoint_file(run, folders[name], name, size, path)
+    async def download_file(self, run: str, parts: Sequence[Part], path: Path) -> None:
+        """Replace ``path`` with the verified content of ``parts``; raises like `read_part`."""
+        await self._download_file(path, [ReadPart(run, part) for part in parts])
 
     async def download_checkpoint_file(
         self, run: str, folder: str, name: str, size: int, path: Path
@@ -257,6 +273,7 @@ class StoredRuns:
                     verify(request.part, content, request.run)
                 file.seek(offsets[index])
                 file.write(content)
+                self.received += len(content)
 
             await self._transfer().move(range(len(requests)), fetch)
 
@@ -270,7 +287,7 @@ class StoredRuns:
 
     def _give_up(self, reason: str) -> NotReady:
         self._failing_since = None
-        return NotReady(f"cannot reach {self.place}: {reason}")
+        return RunUnreachable(f"cannot reach {self.place}: {reason}")
 
     async def _request(
         self,

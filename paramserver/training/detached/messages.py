@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, NamedTuple
+from typing import Annotated, NamedTuple
 
 from pydantic import Field
 
@@ -106,7 +106,7 @@ class StopStoredRun(RequestMessage[StoredStates]):
 class ReadTail(RequestMessage[StoredStates]):
     """Like `ReadPart`, but from ``offset`` on, and without waiting behind the transfer of a model."""
 
-    control: ClassVar[bool] = True
+    control = True
 
     run: RunName
     part: Part

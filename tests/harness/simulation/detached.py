@@ -20,7 +20,7 @@ from paramserver.config.spec.run import TableRunSpec
 from paramserver.errors import BadCheckpoint, ParamserverError
 from paramserver.peer.peer import Peer
 from paramserver.scheduler.run_document import RunDocument
-from paramserver.training.detached.client import ClusterRuns
+from paramserver.training.detached.client import ClusterRuns, StoredRuns
 from paramserver.training.detached.host import DriverHost
 from paramserver.training.detached.stored import RunState, StoredRun, open_runs
 from paramserver.training.detached.writer import RunWriter, StoredDriver
@@ -203,6 +203,13 @@ class DetachedCluster:
             await inject(cluster, Fault(kind, 0.0, seconds, "peer-0", "peer-1"))
 
 
+async def download_model(runs: StoredRuns, run: str, path: Path) -> RunState:
+    """Copy the model of a run that has ended to ``path``, and return the run's state."""
+    view = await runs.view(run)
+    await runs.download_file(run, view.files.get(MODEL_FILE, ()), path)
+    return view.state
+
+
 async def run_detached_scenario(
     scenario: DetachedScenario, loop: SimulatedLoop, trace: Trace, directory: Path
 ) -> None:
@@ -230,11 +237,11 @@ async def run_detached_scenario(
         ):
             await asyncio.sleep(0.5)
     await submitting
-    download = runs.download(spec.name, directory / "download")
+    download = download_model(runs, spec.name, directory / MODEL_FILE)
     state = await loop.create_task(download, context=cluster.host.process.context.copy())
     if state.status != "done" or world.outcome is None:
         raise InvariantViolation(f"the run is {state.status}: {state.error}")
-    outcome = RunOutcome.load(*world.outcome, directory / "download" / MODEL_FILE)
+    outcome = RunOutcome.load(*world.outcome, directory / MODEL_FILE)
     check_final_state(outcome, fault_free=False)
     # A shard that was frozen may finish its part of a checkpoint after the run has ended.
     froze = any(kind.startswith("freeze") for kind, *_ in scenario.faults)

@@ -7,7 +7,6 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -91,7 +90,7 @@ class Standing:
         return list(status(self.worker, "/status")[1]["runs"])
 
     def undisturbed(self, *options: str) -> str:
-        """Return the SHA-256 of the model of an attached run without faults."""
+        """Return the SHA-256 of the model of a run without faults that its submitter follows."""
         done = self.command("reference", "train", *RECIPE, *options, "--json")
         return sha256(self.directory / "reference" / json.loads(done.stdout)["model_file"])
 
@@ -120,7 +119,6 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
     hold = Hold(tmp_path, gradients=30)
     with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
         name = cluster.command("submitter", "train", *RECIPE, OFTEN, "--detach").stdout.strip()
-        assert not (tmp_path / "submitter/runs").exists()
         cluster.worker.wait_until(lambda: cluster.state(name).checkpoint is not None, PATIENCE)
         first = cluster.state(name)
         host = cluster.peers[str(first.host)]
@@ -142,8 +140,7 @@ def test_a_detached_run_survives_its_submitter_and_the_peer_that_drives_it(
         expected = cluster.undisturbed()
         assert sha256(tmp_path / "other" / downloaded / "model.safetensors") == expected
         assert sha256(tmp_path / "colleague" / result["model_file"]) == expected
-        # The attached run has left nothing behind, and the detached one only its outputs.
-        (listed,) = json.loads(cluster.command("other", "runs", "--json").stdout)
+        listed, _ = json.loads(cluster.command("other", "runs", "--json").stdout)
         assert (listed["run"], listed["status"], listed["detached"]) == (name, "done", True)
         stored = tmp_path / "storage/local/detached"
         cluster.worker.wait_until(lambda: not (stored / "inputs").exists(), PATIENCE)
@@ -155,23 +152,22 @@ def test_other_shards_load_a_run_after_the_whole_cluster_was_killed(
     tmp_path: Path, zookeeper: str, detached: bool
 ) -> None:
     hold, adam = Hold(tmp_path, gradients=30), "--set=train.optimizer=adam"
-    stored, mine = tmp_path / "storage/local/detached", tmp_path / "storage/mine"
+    mine = tmp_path / "storage/mine"
     with standing(tmp_path, zookeeper, hold, shards=2) as cluster:
         # The new driver must not wait for shard-1, which never returns.
         patient = f"--set=cluster.recovery_timeout={10 * PATIENCE}"
-        options = ("--detach", patient) if detached else ("--output", str(mine))
+        options = ("--detach", patient) if detached else ("--output", str(mine), "--resume=auto")
         with cluster.start("user", "train", *RECIPE, adam, OFTEN, *options) as training:
             saved = "local/detached/checkpoints/*" if detached else "mine/checkpoints"
             cluster.worker.wait_until(
                 lambda: len([*tmp_path.glob(f"storage/{saved}/log/*.ack")]) > 1, PATIENCE
             )
-            name = next((stored / "states").iterdir()).name
+            name = name_of(training)
             if not detached:
                 training.signal(signal.SIGKILL)
             for running in cluster.peers.values():
                 running.signal(signal.SIGKILL)
-    if not detached:  # or the cluster would take the run over
-        shutil.rmtree(stored)
+    if not detached:
         (load_latest(mine).directory / slice_file_name(0, 0)).unlink()  # so that it falls back
     hold.release()
     address = zookeeper if detached else f"{zookeeper}/again"
@@ -208,35 +204,50 @@ def test_a_detached_run_falls_back_from_a_flipped_bit(tmp_path: Path, zookeeper:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("storage", [True, False])
-def test_an_attached_run_outlives_its_submitter(
-    tmp_path: Path, zookeeper: str, storage: bool
+def test_signals_stop_or_detach_a_run_that_its_submitter_follows(
+    tmp_path: Path, zookeeper: str
 ) -> None:
     hold = Hold(tmp_path, gradients=30)
-    with standing(tmp_path, zookeeper, hold, shards=1, storage=storage) as cluster:
-        with cluster.start("submitter", "train", *RECIPE) as training:
+    home = tmp_path / "user"
+    with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
+        board = "--set=tracking.tensorboard=board"
+        with cluster.start("user", "train", *RECIPE, board, "--output=mine", "--json") as training:
             training.wait_until(lambda: "  step " in training.stderr, PATIENCE)
-            name = cluster.runs()[0]["name"]
-            training.signal(signal.SIGSTOP)
-            shard = cluster.peers["shard-0"]
-            shard.wait_until(lambda: f"run {name} is paused" in shard.stderr, PATIENCE)
-            if storage:  # the submitter comes back too late
-                shard.wait_until(lambda: cluster.state(name).steps > 0, PATIENCE)
-                training.signal(signal.SIGCONT)
-                assert training.process.wait(PATIENCE) == 2
-                assert "another driver has taken over" in training.stderr
-        if not storage:
-            assert "paused" in cluster.command("other", "runs").stdout
-            refused = cluster.command("other", "runs", "attach", name, code=2)
-            assert "attach on the machine that submitted it" in refused.stderr
-            refused = cluster.command("other", "train", *RECIPE, "--detach", code=2)
-            assert "has cluster.storage" in refused.stderr
-        hold.release()
-        user = "other" if storage else "submitter"
-        attached = cluster.command(user, "runs", "attach", name, "--json")
-        assert "continuing attempt 1 from its state in the cluster" in attached.stderr
-        model = tmp_path / user / json.loads(attached.stdout)["model_file"]
-        assert sha256(model) == cluster.undisturbed()
+            training.signal(signal.SIGINT)
+            code, result = training.finish(PATIENCE)
+        name = result["run"]
+        assert (code, result["stopped_because"]) == (-signal.SIGINT, "SIGINT"), training.stderr
+        assert result == json.loads((home / "mine/result.json").read_text())
+        assert result["resume"] == "paramserver train --resume mine"
+        assert [*(home / "board" / name).iterdir()]
+        for number, command in (
+            (signal.SIGHUP, ("train", "--resume", "mine")),
+            (signal.SIGINT, ("runs", "attach", "mine")),
+        ):
+            with cluster.start("user", *command, "--json") as following:
+                following.wait_until(lambda: "training on" in following.stderr, PATIENCE)
+                following.signal(number)
+                code, result = following.finish(PATIENCE)
+            assert (code, result["status"]) == (-number, "detached")
+            assert "may go on" in following.stderr
+        with cluster.start("user", "runs", "attach", "mine", "--json") as sleeping:
+            sleeping.wait_until(lambda: "training on" in sleeping.stderr, PATIENCE)
+            sleeping.signal(signal.SIGSTOP)
+            hold.release()
+            cluster.worker.wait_until(lambda: cluster.state(name).ended, PATIENCE)
+            expected = cluster.undisturbed()
+            sleeping.signal(signal.SIGCONT)
+            code, result = sleeping.finish(PATIENCE)
+        assert code == 0, sleeping.stderr
+        assert sha256(home / result["model_file"]) == expected
+    # The directory alone is enough from now on.
+    assert (
+        json.loads(run("paramserver", "runs", "attach", "mine", "--json", cwd=home).stdout)
+        == result
+    )
+    assert "epoch 12/12" in run("paramserver", "runs", "logs", "mine", cwd=home).stdout
+    for verb in ("download", "stop"):
+        assert run("paramserver", "runs", verb, "mine", cwd=home).returncode == 0
 
 
 @pytest.mark.long
@@ -331,7 +342,7 @@ def test_no_command_overwrites_later_training(tmp_path: Path, zookeeper: str) ->
         assert run("paramserver", *further, cwd=tmp_path / "user", **NUMPY).returncode == 0
         trained = sha256(model)
         refused = cluster.command("user", "runs", "download", name, "--output", "early", code=2)
-        assert "ahead of the cluster's copy" in refused.stderr
+        assert "trained further" in refused.stderr
         assert sha256(model) == trained
         cluster.command("user", "runs", "delete", name, "--yes")
         assert [*cluster.storage.list("detached")] == [f"detached/tenures/{name}/{done.tenure + 1}"]
@@ -359,7 +370,7 @@ def test_a_detached_warm_start_begins_with_the_submitters_weights(
 
 @pytest.mark.long
 @pytest.mark.parametrize("storage", [True, False])
-def test_stop_ends_a_queued_an_attached_and_a_paused_run(
+def test_stop_ends_a_queued_and_a_training_run(
     tmp_path: Path, zookeeper: str, storage: bool
 ) -> None:
     with standing(tmp_path, zookeeper, Hold(tmp_path, 30), shards=1, storage=storage) as cluster:
@@ -368,24 +379,17 @@ def test_stop_ends_a_queued_an_attached_and_a_paused_run(
             with cluster.start("other", "train", "iris") as second:
                 second.wait_until(lambda: "is queued" in second.stderr, PATIENCE)
                 cluster.command("admin", "runs", "stop", name_of(second))
-                assert second.process.wait(PATIENCE) == 1
-                assert "taken out of the queue by `paramserver runs stop`" in second.stderr
+                assert second.process.wait(PATIENCE) == (75 if storage else 1)
+                outcome = "stopped before" if storage else "taken out of the queue by `paramserver"
+                assert outcome in second.stderr
             first.wait_until(lambda: "  step " in first.stderr, PATIENCE)
             cluster.command("admin", "runs", "stop", name_of(first))
             _, result = first.finish()
             assert result["status"] == "stopped"
             assert (tmp_path / "user" / result["model_file"]).exists()
-        with cluster.start("user", "train", *RECIPE) as third:
-            third.wait_until(lambda: "  step " in third.stderr, PATIENCE)
-        name, shard = name_of(third), cluster.peers["shard-0"]
-        shard.wait_until(lambda: f"run {name} is paused" in shard.stderr, PATIENCE)
-        cluster.command("admin", "runs", "stop", name)
-        shard.wait_until(lambda: not cluster.runs(), PATIENCE)
-        listed = json.loads(cluster.command("admin", "runs", "--json").stdout)
-        assert [(one["run"], one["status"]) for one in listed] == [(name, "stopped")] * storage
-        if storage:  # a shard has saved what the run had trained
-            assert cluster.state(name).steps > 0
-            assert cluster.state(name).checkpoint is not None
+        if not storage:
+            refused = cluster.command("other", "train", *RECIPE, "--detach", code=2)
+            assert "has cluster.storage" in refused.stderr
 
 
 def name_of(training: Running) -> str:

@@ -6,5 +6,4 @@ The storage of such runs and the choice of their drivers do not depend on the mo
     submitting   copies a recipe and its prepared data to the cluster
     __main__     the driver process that a shard starts for a stored run
     successor    the session of a driver that takes a run over
-    downloading  copies a stored run into a local directory
 """

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import tempfile
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -15,15 +14,15 @@ from nodes.builtin.recipe.loading import recipe_file
 from nodes.run import (
     DATA_PREFIX,
     RECIPE_FILE,
+    ClusterRun,
     InputFiles,
     RunInputs,
     checkpoint_files,
-    join_options,
     peer_config,
     submit,
 )
-from paramserver.base import echo
-from paramserver.checkpoint import is_ahead, write_rows
+from paramserver.checkpoint import Checkpoint, is_ahead, write_rows
+from paramserver.cli import ClusterTarget
 from paramserver.config import read_secret
 from paramserver.errors import (
     UserError,
@@ -47,32 +46,28 @@ STATE_INPUT = "optimizer.safetensors"
 """The submitted file with the `OptimizerState` of a warm start."""
 
 
-def _connect(
-    recipe: Recipe, join: str | None
-) -> contextlib.AbstractAsyncContextManager[ClusterRuns]:
-    return connect_stored_runs(recipe.cluster, join, read_secret(peer_config(recipe), join))
+def cluster_of(recipe: Recipe, join: str | None) -> ClusterTarget:
+    """Return the cluster at ``join``, or else at the recipe's ZooKeeper."""
+    return ClusterTarget(recipe.cluster, read_secret(peer_config(recipe), join), join)
 
 
-async def require_storage(recipe: Recipe, join: str | None) -> None:
-    """Raise `UserError` unless the cluster at ``join``, or at its ZooKeeper, has storage."""
-    async with _connect(recipe, join) as runs:
-        if not await runs.hosts():
-            raise UserError(
-                f"--detach: no shard of cluster {recipe.cluster.name} has cluster.storage: set it "
-                "on the shards, or train without --detach"
-            )
+async def has_storage(recipe: Recipe, join: str | None) -> bool:
+    """Return True if a shard of the run's cluster has storage."""
+    target = cluster_of(recipe, join)
+    async with connect_stored_runs(target.cluster, target.join, target.secret) as runs:
+        return bool(await runs.hosts())
 
 
-async def submit_detached(plan: Plan[RecipeTask], join: str | None) -> None:
-    """Submit a run to the cluster, which then trains it without this process."""
-    with recipe_files(plan) as files:
-        async with _connect(plan.task.recipe, join) as runs:
-            if plan.resume is not None:
-                await _check_replaceable(runs, plan.run, plan.resume.checkpoint.manifest.folder)
-            await submit(runs, plan.run, RunInputs(plan.task.recipe.dump(), files, DRIVER_MODULE))
-    options = join_options(plan.task.recipe.cluster, join)
-    command = ["paramserver", "runs", "attach", plan.run, *options]
-    echo(f"the cluster has run {plan.run}; follow it with `{shlex.join(command)}`")
+@contextlib.asynccontextmanager
+async def submit_to_cluster(
+    target: ClusterTarget, run: str, directory: Path, inputs: RunInputs, resumed: Checkpoint | None
+) -> AsyncIterator[ClusterRun]:
+    """Submit a run, which the cluster then trains without this process, and stay connected to it."""
+    async with connect_stored_runs(target.cluster, target.join, target.secret) as runs:
+        if resumed is not None:
+            await _check_replaceable(runs, run, resumed.manifest.folder)
+        await submit(runs, run, inputs)
+        yield ClusterRun(run, directory, runs, target)
 
 
 async def _check_replaceable(runs: ClusterRuns, run: str, checkpoint: str) -> None:

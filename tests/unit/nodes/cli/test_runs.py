@@ -12,6 +12,7 @@ import pytest
 from nodes.cli.runs.control import set_value
 from nodes.cli.runs.listing import list_runs
 from nodes.cli.runs.selection import parse_run
+from nodes.run.detached.marker import Marker
 from paramserver.cli.options import ClusterOptions
 from paramserver.errors import UserError
 from paramserver.training.driver.directory import RUNS, RunDirectory
@@ -162,8 +163,8 @@ def test_copy_of_a_detached_run_is_not_called_interrupted(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     write(tmp_path, 0)
-    (tmp_path / "driver-1.log").touch()
-    assert listed(capsys, tmp_path)[0][1] == "downloaded"
+    Marker(run="run").write(tmp_path)
+    assert listed(capsys, tmp_path)[0][1] == "detached"
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,9 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from nodes.run.detached.checkpoints import copy_checkpoint
 from paramserver.checkpoint.calls import StorageCalls
-from paramserver.checkpoint.manifest import Version, encode_manifest, slice_file_name
+from paramserver.checkpoint.manifest import Version, slice_file_name
 from paramserver.checkpoint.messages import SliceFile, StoredSlice, WriteSlices
 from paramserver.checkpoint.retention import SECONDS_PER_DAY, Retention
 from paramserver.checkpoint.runs import chains
@@ -35,8 +36,6 @@ from paramserver.shard.rows.partition import RowMemory, RowPartition, lacks_row
 from paramserver.shard.rows.update import RowGradients, RowUpdate
 from paramserver.shard.table import ShardTable
 from paramserver.training.detached.client import StoredRuns
-from paramserver.training.detached.stored import MANIFEST_FILE
-from paramserver.training.detached.writer import adopt_checkpoint
 from tests.harness.checkpoints import DAMAGE, manifest_path
 
 ROWS = RowsSpec(dim=4, admit_after=2, expire_after=8)
@@ -247,16 +246,14 @@ async def test_a_copy_in_another_log_is_self_contained(trainer: Trainer, tmp_pat
 async def test_a_download_has_the_inherited_files(trainer: Trainer, tmp_path: Path) -> None:
     *_, last = [await trainer.learn() for _ in range(4)]
     target = tmp_path / "download"
-    (target / MANIFEST_FILE).parent.mkdir(parents=True)
-    (target / MANIFEST_FILE).write_bytes(encode_manifest(last.manifest))
+    target.mkdir()
 
     async def send(message: Any, body: Any, into: list[memoryview], on_progress: Any) -> None:
         into[0][:] = (last.directory.parent / message.folder / message.name).read_bytes()
 
     runs = StoredRuns(mock.Mock(), mock.Mock(), ClusterConfig())
     with mock.patch.object(runs, "_send", send):
-        await runs._download_checkpoint("run", target)
-    adopt_checkpoint(target, RunLog(open_log(target)))
+        await copy_checkpoint(runs, mock.Mock(run="run"), last.manifest, target, keep=2)
     assert on_disk(load_latest(target)) == on_disk(last)
 
 

@@ -1,0 +1,100 @@
+"""Copies the newest checkpoint of a detached run into the log of a local directory.
+
+The invariant is that every copy that stays is an ancestor of the run's newest checkpoint. For example,
+step 90 is copied, the driver's host dies, and its successor resumes from step 60. A later ``--resume``
+must not fall back to step 90, which the run has abandoned. A watcher cannot always tell where a
+successor began, so it keeps only copies of earlier steps from the same driver. The owner in a copy's
+manifest names that driver.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from pathlib import Path
+
+from paramserver.base import content_hash
+from paramserver.checkpoint import (
+    CHECKPOINTS_DIR,
+    Manifest,
+    Retention,
+    RunLog,
+    digest_of,
+    has_checkpoints,
+    is_ahead,
+    newest_manifest,
+    open_log,
+)
+from paramserver.errors import BadCheckpoint
+from paramserver.training import RunState, StoredRuns
+
+STAGING_DIR = ".checkpoint.part"
+"""The folder of a checkpoint in transit. An interrupted download continues with its files."""
+
+
+def _owner(*origin: object) -> str:
+    """Return an ID for a submission, a driver and a checkpoint; fewer of them give a prefix of it."""
+    return "".join(content_hash(str(one).encode())[:10] for one in origin)
+
+
+async def copy_checkpoint(
+    runs: StoredRuns, state: RunState, manifest: Manifest | None, directory: Path, keep: int
+) -> None:
+    """Make the run's checkpoint ``manifest`` the newest one in ``directory``.
+
+    Raises:
+        BlobUnavailable: The run's driver has deleted that checkpoint.
+        BadCheckpoint: It is damaged.
+    """
+    staging = directory / STAGING_DIR
+    if manifest is not None:
+        owner = _owner(state.submitted, manifest.owner, manifest.folder)
+        log = RunLog(open_log(directory), owner=owner)
+        local = newest_manifest(directory)
+        if local is None or local.owner != owner:
+            folders = manifest.folders
+            files = manifest.files
+            for name in await asyncio.to_thread(_stage, manifest, local, directory):
+                await runs.download_checkpoint_file(
+                    state.run, folders[name], name, files[name].size, staging / name
+                )
+            await asyncio.to_thread(log.add_copy, manifest.flattened(), staging)
+    await asyncio.to_thread(_clean_up, state, manifest, directory, keep)
+
+
+def _stage(manifest: Manifest, local: Manifest | None, directory: Path) -> list[str]:
+    """Stage the files of a checkpoint that are already here, and return the names of the others."""
+    (directory / STAGING_DIR).mkdir(exist_ok=True)
+    present = {}
+    if local is not None:
+        folders = local.folders
+        present = {digest: Path(folders[name], name) for name, digest in local.files.items()}
+    missing = []
+    for name, digest in manifest.files.items():
+        path = directory / STAGING_DIR / name
+        if digest in present:
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copyfile(directory / CHECKPOINTS_DIR / present[digest], path)
+        if not path.is_file() or digest_of(path) != digest:
+            missing.append(name)
+    return missing
+
+
+def _clean_up(state: RunState, newest: Manifest | None, directory: Path, keep: int) -> None:
+    shutil.rmtree(directory / STAGING_DIR, ignore_errors=True)
+    if not has_checkpoints(directory):
+        return
+    log = open_log(directory)
+    for position in log.listing().lineage:
+        with contextlib.suppress(BadCheckpoint):
+            local = log.read(position)
+            is_later = newest is not None and is_ahead(local.folder, newest.folder)
+            if local.owner.startswith(_owner(state.submitted)):
+                driver = _owner(state.submitted, newest and newest.owner)
+                if is_later or not local.owner.startswith(driver):
+                    log.remove(position)
+            elif is_later:  # the user has resumed the run from an older checkpoint
+                log.supersede(position)
+    if newest is not None:
+        RunLog(log).collect(Retention(keep))

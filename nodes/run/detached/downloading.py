@@ -1,0 +1,310 @@
+"""Keeps a run directory equal to a stored run, without overwriting other work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import glob
+import json
+import os
+import shlex
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Self
+
+from nodes.run.detached.checkpoints import copy_checkpoint
+from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
+from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
+from nodes.run.session import create_writers
+from paramserver.base import content_hash, echo, write_atomic
+from paramserver.checkpoint import (
+    BEST_FILE,
+    CHECKPOINTS_DIR,
+    MODEL_FILE,
+    decode_manifest,
+    is_ahead,
+    newest_manifest,
+)
+from paramserver.errors import DirectoryInUse, ParamserverError, UserError
+from paramserver.monitor import Tracker
+from paramserver.training import (
+    EVENTS_FILE,
+    LOG_FILE,
+    MANIFEST_FILE,
+    RESULT_FILE,
+    Result,
+    RunDirectory,
+    RunState,
+    RunView,
+)
+from paramserver.training.detached.messages import Part
+from paramserver_kernels.operating_system import sync_to_disk
+
+MAX_QUEUED_POINTS = 300_000
+"""The most points that wait for a tracker, which receives those of a whole weekend at once."""
+
+
+class Download:
+    """A context manager for the local copy of a run. Only the holder of its lock may change it.
+
+    The methods that copy files are independent of each other. They raise `BlobUnavailable` if the run's
+    driver has replaced a file meanwhile. The directory may be the user's project, so another machine
+    cannot create any files there but logs and the fixed files of a run.
+
+    Args:
+        run: The run's name.
+        directory: Its directory.
+        lock: The directory's lock, if the caller holds it because it has just submitted the run.
+
+    Attributes:
+        is_discarded: True if the submitted run has failed to start, and has left nothing behind.
+
+    Raises:
+        UserError: The directory has other files than an earlier download of this run.
+    """
+
+    def __init__(self, run: str, directory: Path, lock: RunDirectory | None = None) -> None:
+        self.directory = directory
+        self.is_discarded = False
+        self._run = run
+        self._lock = lock
+        self._is_submitter = lock is not None
+        self._marker = self._read_marker()
+        self._stack = contextlib.ExitStack()
+        self._trackers: list[Tracker] | None = None
+        self._copied: dict[str, Sequence[Part]] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._lock is not None and (self.directory / MARKER_FILE).exists():
+            self._lock.keep()
+        self._stack.close()
+
+    def _read_marker(self) -> Marker:
+        marker = read_marker(self.directory)
+        if marker is not None and marker.run == self._run:
+            return marker
+        if marker is not None or glob.glob("*", root_dir=self.directory):
+            raise UserError(
+                f"{self.directory} is not empty, and is not a copy of run {self._run} or was trained "
+                "further: choose another --output"
+            )
+        return Marker(run=self._run)
+
+    def try_lock(self) -> bool:
+        """Take the directory's lock if it is free, and return True if this process holds it."""
+        if self._lock is None:
+            with contextlib.suppress(DirectoryInUse):
+                self._lock = self._stack.enter_context(RunDirectory(self.directory, resuming=True))
+            self._marker = self._read_marker()
+        return self._lock is not None
+
+    def begin(self, state: RunState) -> None:
+        """Prepare to copy a state; raise `UserError` if that would lose an earlier run's progress."""
+        marker = self._marker
+        if marker.submitted != state.submitted:
+            local = newest_manifest(self.directory)
+            if marker.submitted and local and is_ahead(local.folder, state.checkpoint):
+                raise UserError(
+                    f"{self.directory} has checkpoint {local.folder}, which is ahead of the stored "
+                    "run: choose another --output"
+                )
+            marker.submitted = state.submitted
+            marker.final = None
+            marker.write(self.directory)
+        if state.steps and marker.final is None:  # a resumed run keeps its result until it starts
+            (self.directory / RESULT_FILE).unlink(missing_ok=True)
+
+    def _claim(self, name: str) -> Path:
+        """Return the path of a file that is about to be written, and remember if it is new."""
+        path = self.directory / name
+        if not path.exists():
+            self._marker.created.add(name)
+            self._marker.write(self.directory)
+        return path
+
+    async def copy_logs(self, view: RunView) -> None:
+        """Bring the logs up to date, and pass the new events to the user's trackers."""
+        for name, parts in view.files.items():
+            is_log = name == EVENTS_FILE or (name.endswith(".log") and "/" not in name)
+            if is_log and self._copied.get(name) != parts:
+                await self._copy_log(view, name)
+        await self._track()
+
+    async def _copy_log(self, view: RunView, name: str) -> None:
+        """Extend a log in place, so that ``tail -f`` works. After a takeover, first cut it back."""
+        parts = view.files[name]
+        copied = self._copied.pop(name, ())
+        with self._claim(name).open("a+b") as file:
+
+            def cut(size: int) -> None:
+                file.truncate(size)
+                if name == EVENTS_FILE and size < self._marker.tracked_bytes:
+                    self._marker.tracked_bytes = size
+                    self._marker.write(self.directory)
+
+            if os.fstat(file.fileno()).st_size != sum(part.size for part in copied):
+                copied = ()  # the user has changed it
+            offset = 0
+            for index, part in enumerate(parts):
+                if index >= len(copied) or copied[index] != part:
+                    copied = ()
+                    local = os.pread(file.fileno(), part.size, offset)
+                    content = await view.runs.complete_part(self._run, part, local)
+                    if not content.startswith(local):
+                        common = os.path.commonprefix([local, content])  # noqa: RUF071
+                        local = common[: common.rfind(b"\n") + 1]
+                        cut(offset + len(local))
+                    file.write(content[len(local) :])
+                    file.flush()
+                offset += part.size
+            cut(offset)
+        self._copied[name] = parts
+
+    async def _track(self) -> None:
+        marker = self._marker
+        if self._trackers is None:
+            self._trackers = []
+            settings = marker.tracking, self._run, marker.tracked_step, marker.parameters
+            try:
+                for writer in await asyncio.to_thread(create_writers, *settings):
+                    self._trackers.append(Tracker(writer, limit=MAX_QUEUED_POINTS))
+                    self._stack.callback(self._trackers[-1].close)
+            except ParamserverError as error:
+                echo(f"warning: the trackers get no points from this command: {error}")
+        if not self._trackers or EVENTS_FILE not in self._copied:
+            return
+        with (self.directory / EVENTS_FILE).open("rb") as file:
+            file.seek(marker.tracked_bytes)
+            for line in file:
+                if not line.endswith(b"\n"):
+                    break
+                marker.tracked_bytes += len(line)
+                # A driver that was killed may have left half a line.
+                with contextlib.suppress(ValueError, LookupError, TypeError):
+                    event = json.loads(line)
+                    marker.tracked_step = max(marker.tracked_step, event["step"])
+                    for tracker in self._trackers:
+                        tracker.replay(event)
+        marker.write(self.directory)
+
+    async def copy_models(self, view: RunView) -> None:
+        """Replace the recipe and the models that have changed."""
+        for name in (RECIPE_FILE, MODEL_FILE, BEST_FILE):
+            parts = view.files.get(name)
+            if parts is None or self._copied.get(name) == parts:
+                continue
+            path = self._claim(name)
+            if not await asyncio.to_thread(_must_stay, path, parts):
+                await view.runs.download_file(self._run, parts, path)
+            self._copied[name] = parts
+
+    async def copy_checkpoint(self, view: RunView) -> None:
+        """Copy the run's newest checkpoint, and delete the copies that are no longer needed."""
+        parts = view.files.get(MANIFEST_FILE, ())
+        if self._copied.get(MANIFEST_FILE) != parts:
+            manifest = decode_manifest(await view.read(MANIFEST_FILE)) if parts else None
+            keep = self._marker.keep
+            await copy_checkpoint(view.runs, view.state, manifest, self.directory, keep)
+            self._copied[MANIFEST_FILE] = parts
+
+    def finish(self, view: RunView, stored_result: bytes, reason: str | None) -> Result:
+        """Complete the copy of a run that has ended, make it durable, and return its result.
+
+        Args:
+            view: The run's last state, whose files have all been copied.
+            stored_result: The content of its result file, which is empty if no driver wrote one.
+            reason: Why this command has stopped the run, if it has.
+        """
+        state = view.state
+        marker = self._marker
+        result = _localize(state, stored_result, self.directory, marker.resume_options)
+        if result.status == "stopped" and result.stopped_because and reason:
+            result.stopped_because = reason
+        for tracker in self._trackers or ():
+            tracker.end(state.status)
+        if self._is_submitter and state.exit_code == UserError.exit_code and not state.steps:
+            for name in (*marker.created, MARKER_FILE):
+                (self.directory / name).unlink(missing_ok=True)
+            self.is_discarded = True
+            result.output = None
+            return result
+        logs = glob.glob(LOG_FILE.format("[0-9]*"), root_dir=self.directory)
+        for path in self.directory.iterdir():
+            if path.name in view.files:
+                _sync(path)
+            elif path.name in marker.created or path.name in logs:  # of an abandoned driver
+                path.unlink()
+        write_atomic(self.directory / RESULT_FILE, result.to_json().encode() + b"\n")
+        _sync(self.directory)
+        marker.final = state
+        marker.write(self.directory)
+        _sync(self.directory)
+        return result
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        sync_to_disk(descriptor)
+    except OSError:
+        if not path.is_dir():  # some network file systems cannot do it for a directory
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def _must_stay(path: Path, parts: Sequence[Part]) -> bool:
+    """Return True if a file already consists of ``parts``, or is a recipe that the user wrote."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        if path.name == RECIPE_FILE and not file.peek().startswith(RECIPE_HEADER.encode()):
+            return True
+        same = all(content_hash(file.read(part.size)) == part.digest for part in parts)
+        return same and not file.read(1)
+    return False
+
+
+def read_result(state: RunState, directory: Path) -> Result:
+    """Return the result of a run whose download is complete. The directory may have been moved."""
+    content = b""
+    with contextlib.suppress(OSError):
+        content = (directory / RESULT_FILE).read_bytes()
+    return _localize(state, content, directory, ())
+
+
+def _localize(state: RunState, content: bytes, directory: Path, options: Sequence[str]) -> Result:
+    """Return the result in ``content``, or else that of ``state``, with the paths of this machine."""
+    result = Result(state.run, "", epochs=state.epochs, steps=state.steps, loss=state.loss)
+    with contextlib.suppress(ValueError, TypeError):
+        result = Result(**json.loads(content))
+    result.status = state.status
+    result.cause = state.cause
+    result.exit_code = state.exit_code
+    result.error = result.error or state.error
+    if result.error and result.output and Path(result.output).is_absolute():
+        result.error = result.error.replace(result.output, str(directory))
+    result.output = str(directory)
+    if result.model_file:
+        result.model_file = str(directory / MODEL_FILE)
+    command = result.resume
+    result.resume = None
+    result.checkpoint = None
+    manifest = newest_manifest(directory)
+    if manifest is not None and manifest.run is not None:
+        result.checkpoint = str(directory / CHECKPOINTS_DIR / manifest.folder)
+        if state.status != "done":
+            command = command or manifest.run.spec.RESUME_COMMAND
+            result.resume = _resume_command(command, directory, options)
+    return result
+
+
+def _resume_command(command: str, directory: Path, options: Sequence[str]) -> str:
+    """Point ``paramserver COMMAND --resume PATH ...`` at ``directory``, and add missing options."""
+    words = shlex.split(command)
+    given = set(pairwise(words))
+    pairs = zip(options[::2], options[1::2], strict=True)
+    missing = [word for pair in pairs if pair not in given for word in pair]
+    return shlex.join([*words[:3], str(directory), *missing, *words[4:]])

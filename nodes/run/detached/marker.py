@@ -1,0 +1,65 @@
+"""The file that marks a run directory as the local copy of a detached run.
+
+A watcher overwrites files only in a directory that has this marker, and a driver removes the marker
+before it trains there. Comparing checkpoints could not protect the user's own work instead: after a
+takeover, a copied checkpoint may be ahead of the run, and must be replaced nevertheless.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, Field
+
+from nodes.run.settings import CheckpointConfig, TrackingConfig
+from paramserver.base import open_file, write_atomic
+from paramserver.training import RunState
+
+MARKER_FILE = ".detached.json"
+
+
+class Marker(BaseModel):
+    """What the commands that follow a run remember. The settings are never those of another machine.
+
+    Attributes:
+        run: The run's name.
+        keep: The number of checkpoints to keep.
+        resume_options: The options that choose where the run resumes, such as ``--hosts``.
+        tracking: The user's trackers.
+        parameters: The hyperparameters that they record.
+        tracked_bytes: How much of the event log they have received.
+        tracked_step: The step of the last event that they have received.
+        submitted: The `RunState.submitted` of the run that was copied.
+        created: The files that were not in the directory before they were downloaded.
+        final: The state in which the run has ended, once all its files are on this machine's disk.
+    """
+
+    run: str
+    keep: int = CheckpointConfig().keep
+    resume_options: tuple[str, ...] = ()
+    tracking: TrackingConfig = TrackingConfig()
+    parameters: dict[str, Any] = Field(default_factory=dict)
+    tracked_bytes: int = 0
+    tracked_step: int = 0
+    submitted: float | None = None
+    created: set[str] = Field(default_factory=set)
+    final: RunState | None = None
+
+    def write(self, directory: Path) -> None:
+        """Store the marker. The caller must hold the directory's lock."""
+        write_atomic(directory / MARKER_FILE, self.model_dump_json().encode())
+
+
+def read_marker(directory: Path) -> Marker | None:
+    """Return a directory's marker, or None if it has no valid one."""
+    with contextlib.suppress(OSError, ValueError), open_file(directory / MARKER_FILE) as file:
+        return Marker.model_validate_json(file.read())
+    return None
+
+
+def final_state(directory: Path, run: str) -> RunState | None:
+    """Return the state in which ``run`` has ended, if ``directory`` has its complete download."""
+    marker = read_marker(directory)
+    return marker.final if marker is not None and marker.run == run else None
