@@ -11,6 +11,8 @@ RUNS = {
     "checkpoint": Command("nodes.cli.runs.control:checkpoint", "Save a checkpoint now."),
     "set": Command("nodes.cli.runs.control:set_value", "Change a setting of a run in progress."),
     "stop": Command("nodes.cli.runs.control:stop", "Stop a run, and save its model."),
+    "add-host": Command("nodes.cli.runs.hosts:add", "Add a machine to a run over SSH."),
+    "remove-host": Command("nodes.cli.runs.hosts:remove", "Take a machine out of a run over SSH."),
     "versions": Command("nodes.cli.runs.versions:versions", "List the versions of a follow run."),
     "rollback": Command("nodes.cli.runs.versions:rollback", "Return a follow run to a version."),
     "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),

@@ -106,6 +106,10 @@ class RunOptions(LaunchOptions):
     microbatches: Annotated[
         int | None, typer.Option(help="Microbatches per step; fix them for a bit-identical result.")
     ] = None
+    driver: Annotated[
+        str | None,
+        peer_option("The host that drives a run over SSH. Default: the first remote one.", "HOST"),
+    ] = None
     join: Join = None
     zookeeper: ZooKeeper = None
     secret_file: Secret = None
@@ -119,10 +123,15 @@ class RunOptions(LaunchOptions):
         """
         check_single_cluster(self.join, self.zookeeper)
         return super().flags() | {
+            "launch.ssh.driver": self.driver,
             "train.microbatches": self.microbatches,
             "cluster.zookeeper.address": self.zookeeper,
             "cluster.secret_file": None if self.secret_file is None else str(self.secret_file),
         }
+
+    def starts_on_hosts(self, settings: RunSettings) -> bool:
+        """Return True if the run starts its own cluster over SSH."""
+        return settings.launch.on == "ssh" and not (self.join or settings.cluster.zookeeper.address)
 
     def check_shards(self, settings: RunSettings) -> None:
         """Raise `UserError` if ``--shards`` would be ignored, because the run joins a cluster."""

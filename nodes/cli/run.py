@@ -12,6 +12,7 @@ from nodes.cli import options
 from nodes.cli.train import foreground
 from nodes.run import AUTO, sanitize_name
 from paramserver.cli import Insecure, listener_flags, name_listen_in_errors
+from paramserver.errors import UserError
 from paramserver.training import Result
 
 if TYPE_CHECKING:
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 INCLUDE_HELP = "Also send this file or directory, such as data that git ignores; repeatable."
 EXCLUDE_HELP = "Do not send this file or directory; repeatable."
+DETACH_HELP = "With --on ssh, hand the run to its hosts, print its name, and exit."
 LISTEN_HELP = "Let workers on other machines join at this address; needs a secret file."
 
 
@@ -29,6 +31,7 @@ def run(
     exclude: Annotated[list[str] | None, options.peer_option(EXCLUDE_HELP, "PATH")] = None,
     listen: Annotated[str | None, options.peer_option(LISTEN_HELP, "HOST:PORT")] = None,
     insecure: Insecure = None,
+    detach: Annotated[bool, typer.Option("--detach", help=DETACH_HELP)] = False,
 ) -> None:
     """Train with workers that run a PyTorch or JAX script.
 
@@ -57,6 +60,8 @@ def run(
     with foreground(result, json_=given.json_, progress=given.progress) as command:
         flags = listener_flags(listen, None, insecure, None) | given.flags()
         flags |= {"project.include": include or None, "project.exclude": exclude or None}
+        if command.rejoin(given, detach=detach):
+            return
         target, checkpoint = command.open_run(given.output, given.resume)
         auto = given.resume == AUTO
         config = load_script_config(given.set_ or (), flags, None if auto else checkpoint)
@@ -71,6 +76,15 @@ def run(
             check_same_script(checkpoint, config, script)
             if command.report_finished(session, config, script_hash(script)):
                 return
+        if given.starts_on_hosts(config):
+            from nodes.cli.over_ssh import submit_to_hosts  # slow to import
+
+            file = ScriptCommand.parse(script).require_file()
+            inputs = partial(session.inputs, config, script)
+            if submit_to_hosts(command, session, config, inputs, script=file, detach=detach):
+                return
+        elif detach:
+            raise UserError("--detach needs --on ssh; elsewhere, run this command as a job")
         with name_listen_in_errors(listen):
             prepare = partial(session.prepare, config, script, show)
             command.run(session, prepare, linger=config.status.linger)

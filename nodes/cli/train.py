@@ -66,7 +66,9 @@ def train(
     device: options.Device = None,
     detach: Annotated[
         bool,
-        cluster_option("Hand the run to the cluster, print its name, and exit.", name="--detach"),
+        cluster_option(
+            "Hand the run to its cluster or hosts, print its name, and exit.", name="--detach"
+        ),
     ] = False,
     data: options.Data = None,
     label: options.Label = None,
@@ -117,8 +119,10 @@ def train(
             raise UserError(
                 "pass either a RECIPE or --resume with a run directory; --resume auto needs a RECIPE"
             )
-        if detach and auto:
+        if detach and auto and given.on != "ssh":
             raise UserError("--detach has no --resume auto: the cluster itself resumes the run")
+        if command.rejoin(given, detach=detach):
+            return
         target, checkpoint = command.open_run(output, resume)
         if checkpoint is not None and not auto:
             config = recipe_of(checkpoint, sets, flags)
@@ -139,6 +143,15 @@ def train(
                 dataset = session.load_same_data(config)
             if command.report_finished(session, config):
                 return
+        if given.starts_on_hosts(config):
+            from nodes.cli.over_ssh import submit_to_hosts  # slow to import
+
+            inputs = session.inputs(config, dataset)
+            follows = config.follow.enabled
+            if submit_to_hosts(
+                command, session, config, lambda _: inputs, follows=follows, detach=detach
+            ):
+                return
         # With ``--resume auto``, whatever restarts this command keeps the driver alive.
         with interruptible():
             submits = not auto and session.cluster_can_drive(config, required=detach)
@@ -153,18 +166,30 @@ class Foreground:
     """Runs a command's training session in the terminal. Get an instance from `foreground`.
 
     Attributes:
+        result: What the command prints at its end.
         stack: Contexts that end after the session, and before its result is printed.
         signals: The handler of signals, once the session runs.
     """
 
     def __init__(self, result: Result, progress: ProgressMode, *, json_: bool) -> None:
-        self._result = result
+        self.result = result
         self._progress = progress
         self._json = json_
         self._watched = not json_ and progress is not ProgressMode.NONE and in_terminal()
         self._on_terminal = os.isatty(1) and os.isatty(2)
         self.stack = contextlib.ExitStack()
         self.signals: Signals | None = None
+
+    def rejoin(self, given: options.RunOptions, *, detach: bool) -> bool:
+        """Return True if the run was still on its SSH hosts; see `nodes.cli.over_ssh.rejoin`."""
+        from nodes.run import read_marker
+
+        directory = given.output or given.resume
+        if directory is None or read_marker(directory) is None:
+            return False
+        from nodes.cli.over_ssh import rejoin  # slow to import
+
+        return rejoin(self, directory, auto=given.resume == AUTO, detach=detach)
 
     def open_run(
         self, output: Path | None, resume: Path | None
@@ -178,9 +203,9 @@ class Foreground:
         with interruptible():
             if resume == AUTO:
                 resume = self.stack.enter_context(resume_source(output))
-            target, checkpoint = self.stack.enter_context(open_run(self._result, output, resume))
+            target, checkpoint = self.stack.enter_context(open_run(self.result, output, resume))
         if checkpoint is not None:
-            self._result.run = checkpoint.spec.name
+            self.result.run = checkpoint.spec.name
         return target, checkpoint
 
     def report_finished(
@@ -199,7 +224,7 @@ class Foreground:
                 )
             echo(f"run {saved.run} has already finished")
             for field in fields(saved):
-                setattr(self._result, field.name, getattr(saved, field.name))
+                setattr(self.result, field.name, getattr(saved, field.name))
         return saved is not None
 
     def run(self, session: Session[Any], prepare: Callable[[], None], *, linger: float) -> None:
@@ -254,16 +279,20 @@ class Foreground:
                 return
             with interruptible():
                 run_loop(hand_over(opening))
-        self._result.status = "detached"
+        self.report_detached()
+
+    def report_detached(self) -> None:
+        """End a command with ``--detach``, whose result is the name of its run."""
+        self.result.status = "detached"
         if not self._json:
-            print(self._result.run)
+            print(self.result.run)
 
     def attach(self, *, has_submitted: bool) -> Attached:
         """Return the terminal in which this command follows a detached run; see `Attached`."""
         from nodes.cli.attached import Attached
 
         attached = Attached(
-            self._result, self._progress, self.print_line, has_submitted=has_submitted
+            self.result, self._progress, self.print_line, has_submitted=has_submitted
         )
         self.signals = attached.signals
         return attached

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         private_cache,
     )
     from nodes.run.detached.downloading import Download, read_result
-    from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun
+    from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun, Receiver
     from nodes.run.detached.inputs import (
         DATA_PREFIX,
         InputFiles,
@@ -124,6 +124,10 @@ if TYPE_CHECKING:
         check_protected_keys,
         make_absolute,
     )
+    from nodes.run.ssh.connection import SshRun
+    from nodes.run.ssh.membership import add_host, remove_host, survey_new_host
+    from nodes.run.ssh.record import RunRecord, find_records
+    from nodes.run.ssh.submitting import choose_driver, for_hosts
     from nodes.run.variables import (
         announce_variables,
         describe_dropped_variables,

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from itertools import cycle, islice, zip_longest
 from pathlib import Path
+from typing import NamedTuple
 
 from nodes.run.peers import SCRIPT_THREAD_VARIABLES, THREAD_VARIABLES, Daemons, Peers
 from nodes.run.settings import RunSettings
@@ -29,17 +30,20 @@ PlanPeers = Callable[[RunSettings], Peers]
 """`nodes.run.peers.plan_peers`, with all of its arguments but the settings."""
 
 
-def plan_on_hosts(
-    settings: RunSettings, plan: PlanPeers, script: Path | None, slot: int | None
-) -> Peers:
-    """Prepare the hosts, and return the peers to start on them. Blocks.
+class Survey(NamedTuple):
+    """The ``hosts`` of a run, of which those that are ready have installed its ``packages``."""
+
+    hosts: Sequence[SurveyedHost]
+    packages: Packages
+
+
+def survey_for(settings: RunSettings, plan: PlanPeers, script: Path | None) -> Survey:
+    """Prepare a run's hosts. Blocks.
 
     Args:
         settings: The run's settings.
         plan: Returns the peers' commands.
         script: The file of the script that the workers run; None for a recipe.
-        slot: The run's index among the concurrent trials of a search, if it is one. Its workers take
-            the places that follow those of the earlier trials.
 
     Raises:
         UserError: The settings are invalid.
@@ -56,7 +60,7 @@ def plan_on_hosts(
     # Shards and workers reach an object store by themselves, if the driver has that extra.
     packages = find_packages(launch.ssh, script, extras=[] if launch.ssh.python else ["s3"])
     hosts = survey_hosts(launch.ssh, packages, cluster.advertise)
-    return place_peers(settings, plan, hosts, packages, slot, script=script is not None)
+    return Survey(hosts, packages)
 
 
 def place_peers(
@@ -68,7 +72,11 @@ def place_peers(
     *,
     script: bool,
 ) -> Peers:
-    """Assign the peers of a driver on this machine to surveyed ``hosts``; see `plan_on_hosts`."""
+    """Assign the peers of a driver on this machine to surveyed ``hosts``.
+
+    ``slot`` is the run's index among the concurrent trials of a search, if it is one. Its workers take
+    the places that follow those of the earlier trials.
+    """
     driver = _driver_address(settings, hosts)
     return _Planner(settings, plan, driver, packages, script=script).place(hosts, slot)
 

@@ -110,6 +110,7 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
     values["--host-gpus"] = launch.pop("launch.ssh.gpus", None)
     if launch.pop("launch.ssh.hosts", None):
         values["--hosts"] = ",".join(settings.launch.ssh.hosts)
+    values["--driver"] = launch.pop("launch.ssh.driver", None)
     if settings.launch.on == "local":
         return tuple(to_options(values | launch))
     counts = count_options(cluster) if cluster.max_workers is not None else []

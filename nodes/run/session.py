@@ -59,6 +59,7 @@ from paramserver_kernels.errors import KernelError
 
 if TYPE_CHECKING:
     from nodes.run.detached.handle import DetachedRun, OpenRun
+    from nodes.run.hosts import Survey
     from nodes.run.launched import LaunchedPeers
     from paramserver.monitor import RunPage
     from paramserver.peer import BootstrapInfo, Peer, SurveyedHost
@@ -112,6 +113,7 @@ class Session(ABC, Generic[P]):
     Attributes:
         directory: The run's local directory.
         location: Where the run is kept: its URL if it has one, and otherwise `directory`.
+        survey: The SSH hosts, if they were prepared before it was known where the driver runs.
     """
 
     def __init__(
@@ -129,6 +131,7 @@ class Session(ABC, Generic[P]):
         home = checkpoint.home if checkpoint is not None else None
         self.directory = output or home or RUNS / result.run
         self.location: Path = self._remote.url if self._remote else self.directory
+        self.survey: Survey | None = None
         self._join = join
         self._checkpoint = checkpoint
         self._resuming = home is not None and home.resolve() == self.directory.resolve()
@@ -195,11 +198,12 @@ class Session(ABC, Generic[P]):
         """Return the peers of ``plan``, with their hosts if the run chooses them; see `hosts`."""
         if settings.launch.on != "ssh":
             return plan(settings)
-        from nodes.run.hosts import place_on_daemons, plan_on_hosts  # slow to import
+        from nodes.run.hosts import place_on_daemons, place_peers, survey_for  # slow to import
 
         if self._daemons is not None:
             return place_on_daemons(settings, plan, self._daemons, script=script is not None)
-        return plan_on_hosts(settings, plan, script, slot)
+        survey = self.survey or survey_for(settings, plan, script)
+        return place_peers(settings, plan, *survey, slot, script=script is not None)
 
     def _connect(self, peers: Peers) -> None:
         peers = replace(peers, job=with_variables(peers.job, sent_variables(peers.job.config)))
@@ -279,6 +283,8 @@ class Session(ABC, Generic[P]):
         sent_variables(settings.launch)  # reports a missing value before the hosts install anything
         if settings.launch.ssh.hosts and settings.launch.on != "ssh":
             raise UserError("--hosts (launch.ssh.hosts) needs --on ssh")
+        if settings.launch.ssh.driver and settings.launch.on != "ssh":
+            raise UserError("--driver (launch.ssh.driver) needs --on ssh")
         if settings.launch.ssh.gpus and settings.launch.on != "ssh":
             raise UserError("--host-gpus (launch.ssh.gpus) needs --on ssh")
         if self._join is None and settings.cluster.zookeeper.address is None:

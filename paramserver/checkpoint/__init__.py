@@ -72,6 +72,7 @@ if TYPE_CHECKING:
         LocalDirectory,
         View,
         open_directory,
+        sync_folder,
     )
     from paramserver.checkpoint.storage.identity import (
         find_storage,

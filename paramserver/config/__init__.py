@@ -71,6 +71,7 @@ if TYPE_CHECKING:
         ManagerName,
         SparkConfig,
         SshConfig,
+        check_host,
     )
     from paramserver.config.layers import (
         COMMAND_LINE,

@@ -35,7 +35,8 @@ def _split_hosts(value: object) -> object:
     return [host.strip() for host in value.split(",")] if isinstance(value, str) else value
 
 
-def _check_host(host: str) -> str:
+def check_host(host: str) -> str:
+    """Return a destination of ``ssh``, or raise `ValueError` if it is none."""
     # ssh may paste the name into a ProxyCommand, where it must be neither an option nor shell syntax.
     if re.fullmatch(r"(ssh://)?(\w[\w.@-]*@)?[\w:\[][\w.:%\[\]-]*", host) is None:
         raise ValueError(f"{host!r} is not a host, such as gpu-box or me@10.0.0.7")
@@ -62,6 +63,8 @@ class SshConfig(Section):
             dependencies and the script's. By default, each host installs them into its cache.
         packages: Further requirements for the hosts to install, such as ``["jax[cuda13]"]``. One that
             has a version or a URL replaces the driver's version.
+        driver: The host that runs the driver of ``run`` and ``train`` (``--driver``). The default is
+            the first remote host that all others reach. With "localhost", it runs in the command.
         tunnel: Whether the shards stay on this machine, and the workers reach them through ``ssh -R``.
             By default they do if a host and this machine cannot connect to each other directly.
         gpus: The GPUs to use on some of the hosts (``--host-gpus``), such as ``["gpu-box=0,2"]``. The
@@ -72,11 +75,12 @@ class SshConfig(Section):
     """
 
     hosts: Annotated[
-        list[Annotated[str, AfterValidator(_check_host)]], BeforeValidator(_split_hosts)
+        list[Annotated[str, AfterValidator(check_host)]], BeforeValidator(_split_hosts)
     ] = Field(default_factory=list)
     options: list[Text] = Field(default_factory=list)
     python: Text | None = None
     packages: list[Text] = Field(default_factory=list)
+    driver: Text | None = None
     tunnel: bool | None = None
     gpus: list[Annotated[str, AfterValidator(_check_host_gpus)]] = Field(default_factory=list)
     cache_size: Annotated[int, Field(ge=0), BeforeValidator(parse_size)] = 20 << 30

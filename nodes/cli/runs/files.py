@@ -12,9 +12,10 @@ from nodes.cli.runs.selection import (
     RUN_HELP,
     Run,
     call,
-    find_own_run,
+    find_record,
     parse_run,
     resolve_run,
+    select_record,
     stored_row,
 )
 from nodes.cli.train import foreground
@@ -160,9 +161,8 @@ def delete(
     Examples:
         paramserver runs delete NAME --join 127.0.0.1:7000
     """
-    own = find_own_run(run, cluster)
-    if own is not None and isinstance(own.place, RunState):
-        own = None  # a cluster may still have it
+    record = None if cluster.join or cluster.zookeeper or cluster.config else find_record(run)
+    own = select_record(record) if record is not None else None
     if own is None and cluster.join is None and cluster.load().cluster.zookeeper.address is None:
         raise UserError(
             "this command deletes a run from a cluster's storage: pass --join or --zookeeper; to "

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Annotated, NamedTuple, TypeVar
 
 import typer
 
+from nodes.cli.over_ssh import open_receiver
 from nodes.run import (
     RECIPE_FILE,
     RECIPE_HEADER,
     ClusterRun,
     DetachedRun,
     OpenRun,
+    RunRecord,
+    SshRun,
     final_state,
+    find_records,
     read_marker,
 )
 from paramserver.base import open_file, run_loop
@@ -31,7 +35,8 @@ from paramserver.cli import (
 from paramserver.client import Operator
 from paramserver.cluster import is_name
 from paramserver.config import RunSpec
-from paramserver.errors import ParamserverError, UserError
+from paramserver.errors import NotReady, ParamserverError, UserError
+from paramserver.peer import find_local_run
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
 
 T = TypeVar("T")
@@ -99,13 +104,65 @@ class SelectedRun(NamedTuple):
         return self.call(connected)
 
 
+def find_record(run: str) -> RunRecord | None:
+    """Return the record of the run over SSH that RUN names, if there is one.
+
+    A run has several if it was resumed. One that its hosts still have is preferred.
+
+    Raises:
+        UserError: RUN is a name, and the hosts have several runs of that name.
+    """
+    name, directory = parse_run(run)
+    records = find_records(name)
+    here = [one for one in records if one.read().directory == directory.resolve()]
+    if run != name and here:
+        records = here
+    records = _on_hosts(records) or sorted(records, key=lambda one: not one.read().hosts)[:1]
+    if len(records) > 1:
+        directories = ", ".join(str(one.read().directory) for one in records)
+        raise UserError(f"several runs are named {name}; name one of {directories}")
+    return next(iter(records), None)
+
+
+def _on_hosts(records: Iterable[RunRecord]) -> list[RunRecord]:
+    return [record for record in records if not record.read().is_closed]
+
+
+def select_record(record: RunRecord) -> SelectedRun:
+    """Return the run of a record, to be reached on its hosts."""
+    info = record.read()
+    opening = SshRun.connect(record, open_receiver(record))
+    return SelectedRun(info.daemons.run, info.short_directory, opening)
+
+
 def find_own_run(run: str | None, cluster: ClusterOptions) -> SelectedRun | None:
     """Return the detached run that RUN selects without any cluster, if there is one."""
-    if run is None or cluster.join or cluster.zookeeper or cluster.config:
+    if cluster.join or cluster.zookeeper or cluster.config:
         return None
+    if run is None:
+        return _only_own_run(cluster)
     name, directory = parse_run(run)
     state = final_state(directory, name)
+    record = find_record(run)
+    if record is not None and (run == name or state is None):
+        if not record.read().is_closed:
+            return select_record(record)
+        if run == name:
+            directory = record.read().short_directory
+            state = final_state(directory, name)
     return SelectedRun(name, directory, state) if state is not None else None
+
+
+def _only_own_run(cluster: ClusterOptions) -> SelectedRun | None:
+    records = _on_hosts(find_records())
+    if not records or cluster.load().cluster.zookeeper.address is not None:
+        return None
+    names = [record.read().daemons.run for record in records]
+    with contextlib.suppress(NotReady):
+        names.append(find_local_run(None).run)
+    if len(names) > 1:
+        raise UserError(f"several runs can be meant; name one of them: {', '.join(names):.400}")
+    return select_record(records[0])
 
 
 def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = False) -> SelectedRun:

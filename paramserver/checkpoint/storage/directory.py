@@ -312,7 +312,7 @@ class LocalDirectory(Directory):
             for folder in [self._root / up for up in reversed(Path(key).parents[:-1])]:
                 if not folder.is_dir():
                     folder.mkdir(exist_ok=True)
-                    _sync_folder(folder.parent)
+                    sync_folder(folder.parent)
             write(staged)
 
         with self._errors("write", key):
@@ -322,7 +322,7 @@ class LocalDirectory(Directory):
                 except FileNotFoundError:  # `delete` removed the folder while it was empty
                     stage()
                 yield staged, path
-                _sync_folder(path.parent)
+                sync_folder(path.parent)
             finally:
                 with contextlib.suppress(OSError):
                     staged.unlink()
@@ -367,7 +367,8 @@ def _pieces(file: BinaryIO, size: int, on_progress: OnProgress) -> Iterator[byte
         yield piece
 
 
-def _sync_folder(path: Path) -> None:
+def sync_folder(path: Path) -> None:
+    """Make the names in a folder durable, if its file system can."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         sync_to_disk(descriptor)

@@ -108,11 +108,12 @@ class Failover:
             raise NotReady("the run has not been started")
         return [self._address(appointment.host)]
 
-    async def report(self) -> DaemonReport | None:
-        """Return the report of the recorded term's host, or None if it does not answer."""
+    async def report(self, host: str | None = None) -> DaemonReport | None:
+        """Return the report of ``host`` or the driver's host, if it answers in the recorded term."""
         appointment = self._load()
         if appointment is not None:
-            report = (await self._ask({appointment.host: Appoint()})).get(appointment.host)
+            host = host or appointment.host
+            report = (await self._ask({host: Appoint()})).get(host)
             if report is not None and report.version[0] == appointment.term:
                 return report
         return None

@@ -8,6 +8,7 @@ from paramserver.errors import NotReady, TryAgain
 
 SSH_ERROR = 255
 """The exit code with which ``ssh`` reports a failure of its own."""
+_NO_ROUTE = "No route to host|Host is down"
 _PERMANENT = {
     "HOST IDENTIFICATION HAS CHANGED": ("its host key has changed: `ssh {host}` shows the details"),
     "Host key verification failed": (
@@ -39,7 +40,8 @@ def login_error(host: str, code: int, output: str) -> NotReady | TryAgain:
     for pattern, explanation in _PERMANENT.items():
         if match := re.search(pattern, output):
             return NotReady(explanation.format(host=host, match=match[0].strip()))
-    return TryAgain(last_line(output).removeprefix("ssh: ") or "the connection was closed")
+    reason = last_line(output).removeprefix("ssh: ") or "the connection was closed"
+    return TryAgain(reason, no_route=re.search(_NO_ROUTE, output) is not None)
 
 
 def last_line(output: str) -> str:
