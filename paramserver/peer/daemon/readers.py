@@ -12,7 +12,7 @@ from paramserver.base import MIN_RETRY_DELAY, MIN_TRANSFER_RATE
 from paramserver.checkpoint import Directory
 from paramserver.errors import StorageFailed
 from paramserver.rpc import Request, Response, await_response
-from paramserver.training import PinnedStorage, Replica, StoredRunService
+from paramserver.training import InputCache, PinnedStorage, Replica, StoredRunService
 from paramserver.training.detached.messages import ReadStates, StoredStates
 
 PIN_ATTEMPTS = 25
@@ -39,10 +39,15 @@ class Readers:
     """
 
     def __init__(
-        self, storage: Directory, replica: Replica, patience: float, on_change: Callable[[], None]
+        self,
+        storage: Directory,
+        replica: Replica,
+        patience: float,
+        on_change: Callable[[], None],
+        cache: InputCache | None = None,
     ) -> None:
         self._pinned = PinnedStorage(storage, replica.stored.name)
-        self.service = StoredRunService(self._pinned, patience, on_change)
+        self.service = StoredRunService(self._pinned, patience, on_change, cache=cache)
         self._call = replica.call
         self._patience = patience
         self._now = asyncio.get_running_loop().time

@@ -46,7 +46,7 @@ from paramserver.peer.daemon.messages import (
 )
 from paramserver.peer.daemon.readers import Readers
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.training import Replica, StoredRuns, term_of
+from paramserver.training import InputCache, Replica, StoredRuns, term_of
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +78,7 @@ class Daemon:
         run_peers: Runs this host's peers for a driver, and drains them once the event is set.
             Cancellation kills them. If it returns, it is called again while that driver is reachable.
         route: Returns the address at which this host reaches the driver's host; may raise `NotReady`.
+        cache: The inputs of earlier runs on this host.
 
     Attributes:
         handlers: The handlers, which the owner adds to its servers.
@@ -96,6 +97,7 @@ class Daemon:
         run_driver: RunDriver,
         run_peers: Callable[[DriverEndpoint, asyncio.Event], Coroutine[None, None, object]],
         route: Callable[[Appointment], str],
+        cache: InputCache | None = None,
     ) -> None:
         self._host = host
         self._storage = storage
@@ -109,7 +111,9 @@ class Daemon:
         self._changes = Notifier()
         self._calls = StorageCalls(storage, cluster.recovery_timeout)
         self._replica = Replica(storage, run, scratch)
-        self._readers = Readers(storage, self._replica, cluster.recovery_timeout, self._on_change)
+        self._readers = Readers(
+            storage, self._replica, cluster.recovery_timeout, self._on_change, cache
+        )
         self._listening = asyncio.Lock()
         self._address: str | None = None
         self._leaving = asyncio.Event()

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 import io
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from paramserver.base import content_hash, echo, gather_or_cancel, new_identity, open_atomic
 from paramserver.cluster import Coordinator, MemberInfo, connect_observer
@@ -29,7 +29,9 @@ from paramserver.errors import (
 )
 from paramserver.rpc import ConnectionPool, Identity, RequestMessage, TcpNetwork
 from paramserver.training.detached.messages import (
+    MAX_ADOPTED_PARTS,
     MAX_PART_BYTES,
+    AdoptInputs,
     DeleteStoredRun,
     Part,
     PutInput,
@@ -151,19 +153,17 @@ class StoredRuns:
             UserError: Another run of this name has not ended.
             TryAgain: The inputs have vanished from the storage.
         """
-        pending, uploaded = iter(files.items()), dict.fromkeys(files, tuple[Part, ...]())
+        cached, uploaded = await self._adopt(run, files)
+        pending = iter(files.items())
         blocking = partial(asyncio.get_running_loop().run_in_executor, None)
 
         async def upload() -> None:
             for name, source in pending:
-                opened = (
-                    source.open("rb")
-                    if isinstance(source, Path)
-                    else io.BytesIO(await blocking(source))
-                )
-                with opened as file:
-                    while content := await blocking(file.read, PART_BYTES):
-                        uploaded[name] += (await self._put(run, content),)
+                if name not in uploaded:
+                    uploaded[name] = ()
+                    with await blocking(_open_input, source) as file:
+                        while content := await blocking(file.read, PART_BYTES):
+                            uploaded[name] += (await self._put(run, content, cached),)
                 on_file()
 
         await gather_or_cancel(upload() for _ in range(MAX_REQUESTS))
@@ -173,9 +173,26 @@ class StoredRuns:
         (state,) = await self._request(SubmitRun(run, await self._put(run, document)))
         return state
 
-    async def _put(self, run: str, content: bytes) -> Part:
+    async def _adopt(
+        self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
+    ) -> tuple[set[Part], dict[str, tuple[Part, ...]]]:
+        """Let the host take inputs from its cache. Return those parts, and the files that are whole."""
+        loop = asyncio.get_running_loop()
+        parts = {name: await loop.run_in_executor(None, _parts_of, files[name]) for name in files}
+        cached = {part for one in parts.values() for part in one}
+        asked = sorted(cached)
+
+        async def adopt(start: int, on_progress: OnProgress) -> None:
+            request = AdoptInputs(run, asked[start : start + MAX_ADOPTED_PARTS])
+            cached.difference_update((await self._send(request, (), None, on_progress)).missing)
+
+        await self._transfer().move(range(0, len(asked), MAX_ADOPTED_PARTS), adopt)
+        return cached, {name: one for name, one in parts.items() if cached.issuperset(one)}
+
+    async def _put(self, run: str, content: bytes, cached: Container[Part] = ()) -> Part:
         part = part_of(content, 0)
-        await self._request(PutInput(run, part), [content])
+        if part not in cached:
+            await self._request(PutInput(run, part), [content])
         return part
 
     async def states(self) -> list[RunState]:
@@ -383,6 +400,12 @@ class ClusterRuns(StoredRuns):
     async def _confirm(self, address: str) -> None:
         """Accept any shard's reply, because all shards read the same storage."""
 
+    async def _adopt(
+        self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
+    ) -> tuple[set[Part], dict[str, tuple[Part, ...]]]:
+        """Adopt nothing, because a standing cluster has no cache of inputs."""
+        return set(), {}
+
     async def _locate_shards(self) -> list[str]:
         shards = await self._shards()
         if not (hosts := [shard.address for shard in shards]):
@@ -391,6 +414,15 @@ class ClusterRuns(StoredRuns):
         if len({shard.storage for shard in shards}) > 1:
             raise NotReady("the shards have different storages: `paramserver status` names them")
         return hosts
+
+
+def _open_input(source: Callable[[], bytes] | Path) -> BinaryIO:
+    return source.open("rb") if isinstance(source, Path) else io.BytesIO(source())
+
+
+def _parts_of(source: Callable[[], bytes] | Path) -> tuple[Part, ...]:
+    with _open_input(source) as file:
+        return tuple(part_of(content, 0) for content in iter(partial(file.read, PART_BYTES), b""))
 
 
 def _is_transient(error: ParamserverError) -> bool:

@@ -11,6 +11,7 @@ from paramserver.cluster.messages import Folder
 from paramserver.rpc import Count, RequestMessage, message
 
 MAX_PART_BYTES = 64 << 20
+MAX_ADOPTED_PARTS = 32
 MAX_LISTED_RUNS = 200
 
 Tenure = Annotated[int, Field(ge=0, le=1 << 30)]
@@ -35,6 +36,7 @@ class StoredStates:
     """The reply to any request in this module, with the run states that it read or wrote as JSON."""
 
     states: list[str] = []  # noqa: RUF012
+    missing: list[Part] = []  # noqa: RUF012
 
 
 @message(5201)
@@ -43,6 +45,14 @@ class PutInput(RequestMessage[StoredStates]):
 
     run: RunName
     part: Part
+
+
+@message(5215)
+class AdoptInputs(RequestMessage[StoredStates]):
+    """Take pieces of input files from the host's cache. The reply lists those that are ``missing``."""
+
+    run: RunName
+    parts: Annotated[list[Part], Field(max_length=MAX_ADOPTED_PARTS)]
 
 
 @message(5202)

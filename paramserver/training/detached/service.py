@@ -14,7 +14,9 @@ from paramserver.errors import (
     UserError,
 )
 from paramserver.rpc import Request, Response, collect_handlers, handles
+from paramserver.training.detached.input_cache import InputCache
 from paramserver.training.detached.messages import (
+    AdoptInputs,
     DeleteStoredRun,
     PutInput,
     ReadCheckpointFile,
@@ -41,6 +43,7 @@ class StoredRunService:
         patience: The seconds after which a call to the storage fails.
         on_change: Called after a run was submitted, asked to stop, or deleted.
         is_live: Returns True if a run of this name is training, even if the storage has no state of it.
+        cache: The inputs of earlier runs, if this machine keeps them.
 
     Attributes:
         handlers: The handlers, which the owner adds to its server.
@@ -52,10 +55,12 @@ class StoredRunService:
         patience: float,
         on_change: Callable[[], None],
         is_live: Callable[[str], bool] = lambda _: False,
+        cache: InputCache | None = None,
     ) -> None:
         self._storage = storage
         self._calls = StorageCalls(storage, patience)
         self._on_change = on_change
+        self._cache = cache
         self._is_live = is_live
         self.handlers = collect_handlers(self)
 
@@ -72,8 +77,19 @@ class StoredRunService:
         part = request.message.part._replace(tenure=0)
         content = bytes(request.body)
         await self._calls.run(verify, part, content, run.name)
-        await self._calls.run(run.write_part, part, content)
+        if self._cache is None:
+            await self._calls.run(run.write_part, part, content)
+        else:
+            await self._calls.run(self._cache.add, run, part, content)
         return _states()
+
+    @handles(AdoptInputs)
+    async def _adopt_inputs(self, request: Request[AdoptInputs]) -> Response:
+        run = self._stored(request.message.run)
+        missing = [part._replace(tenure=0) for part in request.message.parts]
+        if self._cache is not None:
+            missing = await self._calls.run(self._cache.adopt, run, missing)
+        return Response(StoredStates(missing=missing))
 
     @handles(SubmitRun)
     async def _submit(self, request: Request[SubmitRun]) -> Response:
@@ -93,6 +109,8 @@ class StoredRunService:
         except LockLost as error:  # probably to an earlier copy of this request
             raise NotReady(str(error)) from None
         self._on_change()
+        if self._cache is not None:
+            await call(self._cache.trim)
         return _states(state)
 
     @handles(ReadStates)

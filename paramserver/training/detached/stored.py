@@ -38,6 +38,7 @@ import logging
 import re
 import time
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
@@ -435,6 +436,10 @@ class StoredRun:
     def write_part(self, part: Part, content: bytes) -> None:
         """Store one piece of a run's file, so that `read_part` can return it."""
         self._storage.write(self.part_key(part), content)
+
+    def link_part(self, part: Part, source: Path) -> None:
+        """Like `write_part`, with the content of a local file that is never modified."""
+        self._storage.write_file(self.part_key(part), source)
 
     def read_part(self, part: Part) -> bytes:
         """Return the verified content of a part; raise `BlobUnavailable` if there is none."""

@@ -16,8 +16,9 @@ from paramserver.checkpoint.runs.saved import BEST_FILE, open_log
 from paramserver.checkpoint.storage.directory import Content, LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.config.sections import PeerConfig
-from paramserver.errors import InvalidDocument, LockLost, StorageFailed, UserError
+from paramserver.errors import InvalidDocument, LockLost, NotReady, StorageFailed, UserError
 from paramserver.peer.driver_process import DriverJob
+from paramserver.training import Result, StoredDriver
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
     Claim,
@@ -266,3 +267,39 @@ def test_a_download_keeps_other_files_in_the_folder_that_it_uses(tmp_path: Path)
     (mine := folder / "mine.pt").touch()
     adopt_checkpoint(tmp_path, RunLog(open_log(tmp_path)))
     assert (step_at(tmp_path), [*folder.iterdir()]) == (7, [mine])
+
+
+def new_writer(root: Path) -> RunWriter:
+    stored = StoredRun(LocalDirectory(root).sub("storage"), "run")
+    stored.submit(SUBMISSION, 0.0)
+    return take_over(stored, root / "driver")
+
+
+def test_a_growing_log_keeps_its_head_and_has_few_parts(tmp_path: Path) -> None:
+    writer = new_writer(tmp_path)
+    lines = [b"head" * 1000, *(b"%d\n" % number * (40 - number) for number in range(30))]
+    for line in lines:
+        with (writer.directory / "worker-0.log").open("ab") as file:
+            file.write(line)
+        writer.sync({})
+    parts = writer.stored.read_index(writer.state)["worker-0.log"]
+    assert parts[0] == part_of(lines[0], writer.state.tenure)
+    assert len(parts) <= 7
+    assert b"".join(map(writer.read, parts)) == b"".join(lines)
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+async def test_only_a_handover_leaves_a_run_on_hosts_to_the_next_driver(
+    tmp_path: Path, hands_over: bool
+) -> None:
+    writer = new_writer(tmp_path)
+    driver = StoredDriver(None, writer, Result("run", ""), lambda _: True, lambda: None)
+
+    async def train() -> None:
+        if hands_over:
+            driver.hand_over()
+        raise NotReady("no device")
+
+    await driver.run(train)
+    assert writer.state.ended != hands_over
+    assert writer.state.exit_code == (0 if hands_over else NotReady.exit_code)

@@ -1,0 +1,190 @@
+"""A project's way to a driver on a host, and the way of its returned files to the user."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from nodes.frameworks.driver.session import ScriptSession
+from nodes.frameworks.project.destination import Destination, returned_earlier
+from nodes.frameworks.project.receiver import FileReceiver
+from nodes.frameworks.project.store import BlobStore
+from nodes.frameworks.project.stored import StoredProject
+from nodes.frameworks.settings import ScriptConfig, load_script_config
+from nodes.run import StoredInputs, inputs_for_hosts, private_cache, submit
+from paramserver.checkpoint.storage.directory import LocalDirectory
+from paramserver.config import ClusterConfig, parse_strict
+from paramserver.training import (
+    Claim,
+    InputCache,
+    Result,
+    RunWriter,
+    StoredRun,
+    StoredRuns,
+    StoredRunService,
+)
+from paramserver.training.detached.messages import Part
+
+SSH = {"launch.on": "ssh", "launch.ssh.hosts": ["box"]}
+
+
+class Host:
+    """A host's storage and drivers. ``sent`` has the size of each body that crosses the user's link."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.storage = LocalDirectory(root).sub("storage")
+        self.stored = StoredRun(self.storage, "run")
+        cache = InputCache(root / "inputs", 1 << 30)
+        self.service = StoredRunService(self.storage, 60, lambda: None, cache=cache)
+        self.sent: list[int] = []
+
+    async def request(self, address: str, message: Any, body: Any, **_: object) -> Any:
+        self.sent += map(len, body)
+        handler: Any = self.service.handlers[type(message)]
+        return (await handler(SimpleNamespace(message=message, body=b"".join(body)))).message
+
+    async def submit(self, name: str = "run") -> None:
+        self.sent.clear()
+        self.stored = StoredRun(self.storage, name)
+        pool: Any = self
+        runs = StoredRuns(mock.AsyncMock(return_value=["box"]), pool, ClusterConfig())
+        config = load_script_config([], SSH)
+        session = ScriptSession(Result(name, "train"), output=Path("out"))
+        with session, session.inputs(config, ["train.py"], self.root / "private") as inputs:
+            await submit(runs, name, inputs)
+
+    def start_driver(self) -> dict[str, bytes]:
+        """Replace the driver, and return the files that its workers get."""
+        state = self.stored.claim(self.stored.latest_tenure()[0] + 1, Claim(owner=None))
+        assert state is not None
+        self.writer = RunWriter(self.stored, state, self.root / f"driver-{state.tenure}")
+        self.writer.restore()
+        with private_cache(self.root / "host-cache"):
+            self.project = StoredProject(StoredInputs(self.writer), in_place=False)
+        self.blobs = BlobStore(self.writer.directory / "blobs")
+        self.blobs.directory.mkdir(parents=True)
+        snapshot = self.project.snapshot
+        return {
+            snapshot.manifest.label(path): b"".join(map(snapshot.store.read, version.blobs))
+            for path, version in snapshot.manifest.files.items()
+        }
+
+    def write(self, files: dict[str, bytes | None]) -> None:
+        versions = {
+            str(Path(name).resolve()): None if content is None else self.blobs.add_bytes(content)
+            for name, content in files.items()
+        }
+        self.project.apply(versions, self.blobs)
+
+    async def attach(self) -> None:
+        async def read(part: Part) -> bytes:
+            self.sent.append(part.size)
+            return self.stored.read_part(part)
+
+        self.sent.clear()
+        files = self.stored.read_index(self.writer.state)
+        await FileReceiver(self.root / "private").receive(files, read)
+
+
+def write(files: dict[str, bytes]) -> None:
+    for name, content in files.items():
+        Path(name).write_bytes(content)
+
+
+def at_home() -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in Path().iterdir() if path.is_file()}
+
+
+@pytest.fixture
+async def host(tmp_path: Path) -> AsyncIterator[Host]:
+    write({"train.py": b"pass", "notes": b"mine"})
+    host = Host(tmp_path)
+    yield host
+    host.service.close()
+
+
+async def test_a_second_launch_sends_only_what_is_new_or_damaged(host: Host, seed: int) -> None:
+    content = random.Random(seed).randbytes
+    write({f"{index}.txt": content(100) for index in range(500)} | {"data": content(9 << 20)})
+    await host.submit("first")
+    assert len(host.sent) < 20
+    (damaged,) = (p for p in (host.root / "inputs").iterdir() if p.stat().st_size == 1 << 20)
+    damaged.write_bytes(bytes(1 << 20))
+    write({"train.py": b"edited"})
+    await host.submit("second")
+    assert 1 << 20 < sum(host.sent) < 2 << 20
+    InputCache(host.root / "inputs", 0).trim()
+    assert not list((host.root / "inputs").iterdir())
+    assert host.start_driver() == at_home()
+
+
+async def test_a_successor_has_every_acknowledged_file_and_the_submitted_code(host: Host) -> None:
+    await host.submit()
+    host.start_driver()
+    host.write({"best.pt": b"1", "empty": b"", "notes": None, "train.py": b"planted"})
+    for blob in host.project.snapshot.store.directory.iterdir():  # as after a power failure
+        blob.write_bytes(bytes(blob.stat().st_size))
+    assert host.start_driver() == {"train.py": b"pass", "best.pt": b"1", "empty": b""}
+    host.write({"last.pt": b"2", "../outside": b"3"})
+    await host.attach()
+    returned = {"best.pt": b"1", "empty": b"", "last.pt": b"2"}
+    assert at_home() == {"train.py": b"pass", "notes": b"mine", **returned}
+    assert not (host.root / "outside").exists()
+    assert {Path(path).name for path in returned_earlier(Path("out"))} == returned.keys()
+
+
+async def test_only_the_new_tail_of_a_log_comes_home(host: Host, seed: int) -> None:
+    log = random.Random(seed).randbytes(1 << 20)
+    await host.submit()
+    host.start_driver()
+    host.write({"log": log, "best.pt": log[::-1]})
+    await host.attach()
+    host.write({"log": log + b"more"})
+    await host.attach()
+    assert at_home()["log"] == log + b"more"
+    assert sum(host.sent) < 1000
+
+
+async def test_what_only_a_deposed_driver_has_returned_is_undone(host: Host) -> None:
+    await host.submit()
+    host.start_driver()
+    host.write({"best.pt": b"1"})
+    copied = host.writer.state
+    with mock.patch.object(StoredRun, "delete_unused"):
+        host.write({"best.pt": b"2", "late.pt": b"2", "edited": b"2", "notes": b"2"})
+    await host.attach()
+    assert at_home()["notes"] == b"2"
+    write({"edited": b"work"})
+    host.stored.write_state(copied)
+    host.start_driver()
+    await host.attach()
+    assert at_home() == {"train.py": b"pass", "notes": b"mine", "best.pt": b"1", "edited": b"work"}
+
+
+async def test_a_file_that_a_killed_command_has_written_stays_the_runs_own(host: Host) -> None:
+    await host.submit()
+    host.start_driver()
+    host.write({"best.pt": b"1", "notes": None})
+    with mock.patch.object(Destination, "_delete", side_effect=EOFError), pytest.raises(EOFError):
+        await host.attach()
+    assert at_home()["best.pt"] == b"1"
+    host.write({"best.pt": b"2"})
+    await host.attach()
+    assert at_home()["best.pt"] == b"2"
+
+
+@pytest.mark.parametrize("counts", [{}, {"cluster.peers": 2}, {"cluster.workers": 3}])
+def test_a_host_gets_only_the_counts_that_were_set_and_no_local_key(counts: dict[str, int]) -> None:
+    local = ["cluster.port=7000", "cluster.secret_file=secret", "status.token_file=token"]
+    inputs = inputs_for_hosts(load_script_config(local, {**SSH, **counts}), {}, "", Path())
+    config = parse_strict(ScriptConfig, inputs.recipe)
+    given = config.cluster.model_fields_set & {"peers", "workers", "shards", "port", "secret_file"}
+    assert {f"cluster.{key}" for key in given} == counts.keys()
+    assert config.status.token_file is None
