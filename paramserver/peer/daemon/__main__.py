@@ -35,7 +35,8 @@ from paramserver.rpc import (
     Request,
     TcpNetwork,
 )
-from paramserver.training import RunState
+from paramserver.training import InputCache, RunState
+from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.operating_system import die_with_parent
 
 RECEIVE_BYTES = 256 << 20
@@ -75,6 +76,7 @@ class DaemonProcess:
             self._run_driver,
             self._run_peers,
             self._route,
+            InputCache(user_directory("cache", "inputs"), settings.cache_size),
         )
 
     async def run(self) -> None:
