@@ -15,11 +15,11 @@ import typer
 from pydantic import BaseModel, ConfigDict
 
 from nodes.builtin import JOURNAL_FILE
-from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows
-from nodes.run import AUTH_FILE, RECIPE_FILE, parse_path, read_marker
-from paramserver.base import echo, format_columns, open_file, pluralize
+from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows, read_state, stored_row
+from nodes.run import AUTH_FILE, RECIPE_FILE, find_records, parse_path, read_marker
+from paramserver.base import echo, format_columns, gather_or_cancel, open_file, pluralize, run_loop
 from paramserver.checkpoint import CHECKPOINTS_DIR, ObjectUrl
-from paramserver.cli import ClusterOptions, Json, print_result, resolve_cluster
+from paramserver.cli import ClusterOptions, Json, interruptible, print_result, resolve_cluster
 from paramserver.config import (
     MAX_DOCUMENT_BYTES,
     Key,
@@ -63,6 +63,7 @@ def list_runs(
     """List runs, oldest first, with their status, metrics and resume command.
 
     By default, this lists the runs in ./runs and those that --output wrote to the current directory.
+    It also asks the hosts of your runs over SSH that have not been downloaded yet.
     With --join, --zookeeper or --config, it lists the runs of that cluster.
 
     Examples:
@@ -86,13 +87,39 @@ def list_runs(
     matches = [path for path in candidates if any(map(_mtime, map(path.joinpath, RUN_FILES)))]
     if directory == RUNS:  # also runs that --output wrote to the current directory
         matches += [path for path in Path().glob("*/") if _mtime(path / EVENTS_FILE)]
-    local = sorted(map(_local_row, matches), key=lambda row: (row["modified"], row["directory"]))
+    rows_by_path = {path.resolve(): _local_row(path) for path in matches}
+    _add_runs_on_hosts(rows_by_path, anywhere=directory == RUNS)
+    local = sorted(rows_by_path.values(), key=lambda row: (row["modified"], row["directory"]))
     if not local:
         echo(f"no runs in {directory}: start one with `paramserver train digits`")
     lines = []
     for row, line in zip(local, format_columns([*map(_local_cells, local)]), strict=True):
-        lines += [line, f"    resume with: {row['resume']}"] if row["resume"] else [line]
+        lines.append(line)
+        if row["resume"]:
+            lines.append(f"    resume with: {row['resume']}")
+        if row.get("hosts"):
+            lines.append(
+                f"    on {', '.join(row['hosts'])}; get it with: paramserver runs attach {row['run']}"
+            )
     print_result(local, lines, json_=json_)
+
+
+def _add_runs_on_hosts(rows: dict[Path, dict[str, Any]], *, anywhere: bool) -> None:
+    """Update the rows of the runs that SSH hosts still have, and add those from ``anywhere`` else."""
+    records = [
+        record
+        for record in find_records()
+        if not record.read().is_closed and (anywhere or record.read().directory in rows)
+    ]
+    if not records:
+        return
+    with interruptible():
+        states = run_loop(gather_or_cancel(map(read_state, records)))
+    for record, state in zip(records, states, strict=True):
+        info = record.read()
+        row = rows.setdefault(info.directory, _local_row(info.short_directory))
+        row |= stored_row(state) if state is not None else {"status": "unreachable"}
+        row |= {"run": info.daemons.run, "hosts": list(info.hosts), "resume": None}
 
 
 def _local_cells(row: Mapping[str, Any]) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from pathlib import Path
@@ -43,6 +44,9 @@ T = TypeVar("T")
 
 ENDED = ("done", "stopped", "failed")
 """The statuses of a run that has ended."""
+
+LISTING_TIMEOUT = 30.0
+"""Seconds for which a listing waits for the host of a run over SSH."""
 
 RUN_HELP = "The run's name or directory."
 Run = Annotated[
@@ -153,13 +157,25 @@ def find_own_run(run: str | None, cluster: ClusterOptions) -> SelectedRun | None
     return SelectedRun(name, directory, state) if state is not None else None
 
 
+async def read_state(record: RunRecord) -> RunState | None:
+    """Ask the driver's host for a run's state; return None unless it answers promptly."""
+    with contextlib.suppress(ParamserverError, TimeoutError):
+        async with SshRun.connect(record) as run, asyncio.timeout(LISTING_TIMEOUT):
+            await run.wait_for_driver_host()
+            if await run.failover.report() is not None:
+                return await run.runs.state(run.name)
+    return None
+
+
 def _only_own_run(cluster: ClusterOptions) -> SelectedRun | None:
     records = _on_hosts(find_records())
     if not records or cluster.load().cluster.zookeeper.address is not None:
         return None
     names = [record.read().daemons.run for record in records]
     with contextlib.suppress(NotReady):
-        names.append(find_local_run(None).run)
+        local = find_local_run(None).run  # which an attached command registers too
+        if local not in names:
+            names.append(local)
     if len(names) > 1:
         raise UserError(f"several runs can be meant; name one of them: {', '.join(names):.400}")
     return select_record(records[0])

@@ -32,6 +32,7 @@ from paramserver.peer import (
     Failover,
     Membership,
     Relays,
+    register_local_run,
 )
 from paramserver.peer.daemon.messages import Appointment, DriverEndpoint
 from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_connections
@@ -120,7 +121,8 @@ class SshRun:
             while login.is_first and not login.has_ended:  # noqa: ASYNC110 (a thread sets these)
                 await asyncio.sleep(CHECK_INTERVAL)
 
-    async def _locate(self) -> list[str]:
+    async def wait_for_driver_host(self) -> None:
+        """Wait for the first login to the driver's host, and raise if none can ever succeed."""
         if self.record.read().is_closed:
             raise UserError(f"run {self.name} is no longer on its hosts")
         appointment = self.record.read().appointment
@@ -131,6 +133,9 @@ class SshRun:
         error = self.logins[appointment.host].error
         if error is not None and all(login.has_ended for login in remote):
             raise TryAgain(f"cannot reach run {self.name} on {appointment.host}: {error}")
+
+    async def _locate(self) -> list[str]:
+        await self.wait_for_driver_host()
         return await self.failover.locate()
 
     def _save(self, appointment: Appointment) -> None:
@@ -151,7 +156,7 @@ class SshRun:
 
     async def supervise(self) -> None:
         """Keep the run going, and serve its status page on this machine, until cancelled."""
-        await gather_or_cancel([self.manage_hosts(), self._serve_status_page()])
+        await gather_or_cancel([self.manage_hosts(), self._expose_driver()])
 
     async def manage_hosts(self) -> None:
         """Keep a daemon on each host, and replace a lost driver. It needs the directory's lock."""
@@ -189,7 +194,8 @@ class SshRun:
             )
         return ClusterTarget(self._cluster, endpoint.secret, self._relays.driver, self.name)
 
-    async def _serve_status_page(self) -> None:
+    async def _expose_driver(self) -> None:
+        """Let a browser, and commands such as ``status``, reach the run as if it were local."""
         connect = partial(self._connect_to_driver, attrgetter("status_address"))
         try:
             address = await self._relay(connect, self.record.read().status_port)
@@ -197,12 +203,19 @@ class SshRun:
             echo(f"warning: the status page gets another port than status.port: {error.strerror}")
             address = await self._relay(connect)
         shown = None
-        while True:
-            endpoint = await self._endpoint()
-            if endpoint is not None and endpoint.status_token not in (None, shown):
-                shown = endpoint.status_token  # each driver has its own
-                announce(f"status page: http://{address}/?token={shown}")
-            await asyncio.sleep(POLL_INTERVAL)
+        with contextlib.ExitStack() as registration:
+            while True:
+                endpoint = await self._endpoint()
+                if endpoint is not None and endpoint != shown:  # each driver has its own secrets
+                    shown = endpoint
+                    registration.close()
+                    registration.enter_context(
+                        register_local_run(
+                            self.name, self._cluster.name, self._relays.driver, endpoint.secret
+                        )
+                    )
+                    announce(f"status page: http://{address}/?token={endpoint.status_token}")
+                await asyncio.sleep(POLL_INTERVAL)
 
     async def _relay(self, connect: Callable[[], Awaitable[socket.socket]], port: int = 0) -> str:
         """Return a loopback address whose connections are passed on to where ``connect`` leads."""
