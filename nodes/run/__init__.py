@@ -8,6 +8,7 @@ the run of a script. Start reading at `settings`, and then read `session`.
     session_thread  runs a session on a background thread, for the Python API
     peers           plans the commands of the peers that a run starts
     hosts           places those peers on the hosts of ``--on ssh``
+    ssh/            hands a run to those hosts, and reaches it there
     launched        trains on peers that the run has started
     joined          trains on an existing cluster
     resume          restores the settings from a checkpoint, and checks what the user has changed

@@ -15,7 +15,6 @@ from nodes.cli.runs.selection import (
     find_record,
     parse_run,
     resolve_run,
-    select_record,
     stored_row,
 )
 from nodes.cli.train import foreground
@@ -23,13 +22,22 @@ from nodes.run import (
     CheckpointConfig,
     Download,
     OutputReader,
+    RunRecord,
+    SshRun,
     Watcher,
     parse_path,
     upload_run,
 )
 from paramserver.base import echo, escape_controls, run_loop
 from paramserver.checkpoint import ObjectUrl, VersionReader, export_model, load_latest
-from paramserver.cli import ClusterOptions, Json, confirm_deletion, print_result, resolve_cluster
+from paramserver.cli import (
+    ClusterOptions,
+    Json,
+    confirm_deletion,
+    interruptible,
+    print_result,
+    resolve_cluster,
+)
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import UserError
 from paramserver.monitor import ProgressMode
@@ -152,6 +160,9 @@ def delete(
     run: Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP)],
     cluster: ClusterOptions,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Give up a run over SSH, even if it has not ended.")
+    ] = False,
     json_: Json = False,
 ) -> None:
     """Delete a run's model, checkpoint and logs from its cluster or its hosts. It must have ended.
@@ -162,8 +173,9 @@ def delete(
         paramserver runs delete NAME --join 127.0.0.1:7000
     """
     record = None if cluster.join or cluster.zookeeper or cluster.config else find_record(run)
-    own = select_record(record) if record is not None else None
-    if own is None and cluster.join is None and cluster.load().cluster.zookeeper.address is None:
+    if force and record is None:
+        raise UserError(f"--force: {run} is not a run over SSH")
+    if record is None and cluster.join is None and cluster.load().cluster.zookeeper.address is None:
         raise UserError(
             "this command deletes a run from a cluster's storage: pass --join or --zookeeper; to "
             "delete a local run, remove its directory"
@@ -175,9 +187,14 @@ def delete(
             raise UserError("no shard of the cluster has cluster.storage")
         await runs.delete(name)
 
+    async def delete_from_hosts(record: RunRecord) -> None:
+        async with SshRun.connect(record) as opened:
+            await (opened.clean_up() if force else opened.delete())
+
     confirm_deletion(f"the stored model, checkpoints and logs of run {name}", yes=yes)
-    if own is not None:
-        own.call(lambda opened: opened.delete())
+    if record is not None:
+        with interruptible():
+            run_loop(delete_from_hosts(record))
     else:
         call(resolve_cluster(cluster, name), request)
     echo(f"deleted run {name}")

@@ -132,7 +132,7 @@ def _on_hosts(records: Iterable[RunRecord]) -> list[RunRecord]:
     return [record for record in records if not record.read().is_closed]
 
 
-def select_record(record: RunRecord) -> SelectedRun:
+def _select_record(record: RunRecord) -> SelectedRun:
     """Return the run of a record, to be reached on its hosts."""
     info = record.read()
     opening = SshRun.connect(record, open_receiver(record))
@@ -150,7 +150,7 @@ def find_own_run(run: str | None, cluster: ClusterOptions) -> SelectedRun | None
     record = find_record(run)
     if record is not None and (run == name or state is None):
         if not record.read().is_closed:
-            return select_record(record)
+            return _select_record(record)
         if run == name:
             directory = record.read().short_directory
             state = final_state(directory, name)
@@ -178,7 +178,7 @@ def _only_own_run(cluster: ClusterOptions) -> SelectedRun | None:
             names.append(local)
     if len(names) > 1:
         raise UserError(f"several runs can be meant; name one of them: {', '.join(names):.400}")
-    return select_record(records[0])
+    return _select_record(records[0])
 
 
 def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = False) -> SelectedRun:

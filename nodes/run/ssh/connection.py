@@ -252,9 +252,13 @@ class SshRun:
             state = await self.runs.state(self.name)
             if state is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
-        await self.on_downloaded()
+        await self.clean_up()
 
     async def on_downloaded(self) -> None:
+        """Free the hosts' disks, now that the results are here."""
+        await self.clean_up()
+
+    async def clean_up(self) -> None:
         """Delete the run from the hosts that answer, and remember the others."""
         info = self.record.read()
         hosts = info.removed | info.hosts

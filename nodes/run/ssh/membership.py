@@ -74,15 +74,17 @@ async def remove_host(run: SshRun, host: str) -> None:
     info = run.record.read()
     if host not in info.hosts:
         raise UserError(f"run {run.name} has no host {host}; it has {', '.join(info.hosts)}")
-    await run.wait_for_logins([host])
+    await run.wait_for_logins(
+        name for name, one in info.hosts.items() if one.is_ready or name == host
+    )
     login = run.logins[host]
-    is_last = len(info.hosts) == 1
-    if is_last and login.address is not None:
+    if len(info.hosts) == 1 and login.address is not None:
         raise UserError(f"{host} is the run's last host: `paramserver runs stop` ends the run")
-    if is_last:
-        run.record.close({host: login.host})
-        echo(f"run {run.name} is given up: --resume {run.directory} continues from what is there")
-        return
+    if not any(other.address for other in run.logins.values() if other is not login):
+        raise NotReady(
+            f"no other host of run {run.name} answers: try again later, or give the run up with "
+            "`paramserver runs delete --force`"
+        )
     with run.record.editing() as info:
         info.removed[host] = info.hosts.pop(host)
     login.restarts = False

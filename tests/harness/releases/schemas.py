@@ -23,6 +23,7 @@ from nodes.builtin.models import file as model_file
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search import journal, records
 from nodes.frameworks.settings import ScriptConfig
+from nodes.run.ssh import record as ssh_record
 from paramserver.checkpoint import manifest, saved_map
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.tables import holders
@@ -61,6 +62,7 @@ STORED: dict[str, dict[str, type]] = {
         "submission": stored.Submission,
         **_RUN_INPUTS,
     },
+    ssh_record.FORMAT.tag: {"run": ssh_record.SshRunInfo},
     saved_map.FORMAT.tag: {"map": ClusterMap},
     holders.FORMAT.tag: {"shard": Holder},
     CREDENTIAL_FORMAT.tag: {"credential": ClientCredential},

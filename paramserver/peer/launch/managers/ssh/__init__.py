@@ -5,7 +5,10 @@ needs to plan its peers. The second lasts as long as the run, and starts those p
 same login, because only then is it known whether ``ssh`` must forward a port, and which one. Start
 reading at `agent`, which lists the messages, and then read `survey` and `launcher`.
 
-On the driver's machine:
+`launcher` is for a driver on the user's machine. Usually the driver is on a host, and the second login
+only starts a daemon that outlives it; see `paramserver.peer.daemon`.
+
+On the user's machine:
 
     survey        the first login: prepares all hosts, and describes them
     launcher      the second login: starts and observes the peers, and logs in again after a reboot
@@ -17,6 +20,8 @@ On the driver's machine:
 On a host, with only the standard library:
 
     agent         answers the driver's requests, and kills the peers when the driver is gone
+    daemonize     starts a run's daemon
+    probes        tests the connections to the other hosts
     cache         keeps the environments, and deletes old ones
 """
 
