@@ -144,8 +144,11 @@ def test_workers_in_other_copies_read_the_main_workers_files(
         "import os, socket\nsocket.gethostname = lambda pid=os.getpid(): f'box{pid}'"
     )
     report = tmp_path / "report"
+    monkeypatch.setitem(ENV, "PARAMSERVER_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setitem(ENV, "PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[3]}")
     with start(home, *OPTIONS, "--workers=2", "train.py", str(report)) as running:
         assert running.finish()[0] == 0, running.stderr
     lines = set(report.read_text().splitlines())
     assert [line.split()[:3] for line in lines] == 2 * [["words", "0", "1"]]
+    kept = tmp_path.glob(f"cache/datasets/[0-9a-f]*/files{home}/*")
+    assert {path.name for path in kept} == {"train.py", "words.py"}, "for the next launch"
