@@ -116,12 +116,12 @@ def test_a_long_transfer_at_a_barrier_evicts_nobody(monkeypatch: pytest.MonkeyPa
     fetch = sharing._fetch
     delays = [60.0]  # a worker that hangs is evicted after ten times the recovery timeout
 
-    async def fetch_slowly(*arguments: Any) -> None:
+    async def fetch_slowly(copy: Any, client: Any, at_barrier: bool) -> None:
         replica = current_worker.get().replica
-        if delays and replica is not None and not replica.is_main:
+        if delays and at_barrier and replica is not None and not replica.is_main:
             await asyncio.sleep(delays.pop())
-        await fetch(*arguments)
+        await fetch(copy, client, at_barrier)
 
     monkeypatch.setattr(sharing, "_fetch", fetch_slowly)
-    assert events_of("ab", has_barriers=True, steps=4, recovery_timeout=4.0)["barriers"] > 4
+    assert events_of("ab", has_barriers=True, steps=4, recovery_timeout=4.0)["barriers"] == 2 * 4
     assert not delays

@@ -40,7 +40,9 @@ class SimulatedSession(ScriptSession):
 
     def _place(self, settings: RunSettings, *_: object, **__: object) -> Peers:  # type: ignore[override]
         launched = [peer for peer in self._members if peer.is_launched and not peer.is_lost]
-        commands = {peer.name: PeerCommand("paramserver", ()) for peer in launched}
+        assert self._project is not None
+        command = PeerCommand("paramserver", tuple(self._project.worker_options))
+        commands = {peer.name: command for peer in launched}
         workers = frozenset(peer.name for peer in launched if peer.worker)
         least = len(launched) - len(workers) + min(self._min_workers, len(workers))
         return Peers(LaunchJob(RUN, commands, least, settings.launch, self.directory), workers)
