@@ -85,7 +85,8 @@ def train_through_loss(
         path.parent.mkdir()
         path.write_text(text)
     with open_ssh(hosts, shared=[hold.parent]) as network:
-        command = ("run", *network.options, *OPTIONS, *options, "train.py", str(hold), *arguments)
+        on_ssh = (*network.options, "--driver", "localhost")  # so that any host may be lost
+        command = ("run", *on_ssh, *OPTIONS, *options, "train.py", str(hold), *arguments)
         with Running(
             "paramserver", *command, cwd=project, prefix=network.sandbox.prefix
         ) as running:

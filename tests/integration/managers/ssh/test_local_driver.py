@@ -1,4 +1,4 @@
-"""Training over OpenSSH, on hosts with unprivileged users and separate home directories."""
+"""Training over OpenSSH, with the driver on the user's machine."""
 
 import contextlib
 import re
@@ -142,7 +142,8 @@ def test_script_equals_a_local_run_despite_an_edit_and_a_reboot_of_the_main_host
     pytest.importorskip("torch")
     wheels = request.getfixturevalue("wheels") if python == "fresh" else None
     local, remote = write_project(tmp_path / "local"), write_project(tmp_path / "remote")
-    common = ["--json", "--microbatches", "2", "--cpus", "1", "--output", "out", "train.py"]
+    common = ["--json", "--microbatches", "2", "--cpus", "1", "--output", "out"]
+    common += ["--set", "device.select=numpy", "train.py"]
     with behind_firewalls(tmp_path / "shared", wheels) as (network, hold):
         options = FRESH if wheels else network.options
         common.append(hold.env["HOLD_FILE"])
@@ -158,6 +159,7 @@ def test_script_equals_a_local_run_despite_an_edit_and_a_reboot_of_the_main_host
             code, result = running.finish(START_TIMEOUT)
             assert (code, result["status"]) == (0, "done"), running.stderr
     assert "behind ssh -R" in running.stderr
+    assert running.stderr.count("this machine must stay on") == 1
     assert running.stderr.count("sending paramserver") == 2, "not again after the reboot"
     done = run("paramserver", "run", "--peers", "1", *common, cwd=local, seconds=START_TIMEOUT)
     assert done.returncode == 0, done.stderr
@@ -240,7 +242,8 @@ def test_late_host_joins_and_neither_a_cut_link_nor_a_killed_driver_leaves_a_pro
         late.power_off()
         for host in network.hosts:
             (host.home / ".bashrc").write_text(f"export PYTHONPATH={THROTTLE_PATH}")
-        with submit(network, tmp_path, *ENDLESS, "--set", "cluster.recovery_timeout=20") as running:
+        options = ("--driver", "localhost", "--set", "cluster.recovery_timeout=20")
+        with submit(network, tmp_path, *ENDLESS, *options) as running:
             wait_for_training(running)
             joined = count_events(tmp_path / "out", "joined")
             late.power_on()

@@ -1,0 +1,108 @@
+"""The driver's host is lost, and a command resumes the run on the other host.
+
+With ``-rP``, pytest shows the repeated steps. The simulation covers the same protocol in virtual time,
+so only one case is not marked `long`.
+"""
+
+import contextlib
+import itertools
+import re
+
+import pytest
+
+from tests.harness.managers.contract import START_TIMEOUT
+from tests.harness.managers.machine import Machine
+from tests.harness.managers.sandbox import wait_for
+from tests.harness.managers.ssh_runs import (
+    CLEANUP_TIMEOUT,
+    FRAMEWORKS,
+    STEPS,
+    Lab,
+    open_lab,
+    release,
+    steps_of,
+)
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+
+RECOVERY_TIMEOUT = 15
+OPTIONS = ("--set", "checkpoint.every=2", "--set", f"cluster.recovery_timeout={RECOVERY_TIMEOUT}")
+
+
+def copied_step(host: Machine) -> int:
+    """Return the step of the checkpoint that a host's copy of the run has, or 0."""
+    names = ""
+    with contextlib.suppress(FileNotFoundError):  # the host deletes old files meanwhile
+        names = " ".join(path.read_text() for path in host.home.glob(".local/**/states/*/[0-9]*"))
+    return max(map(int, re.findall(r"-step(\d+)-", names)), default=0)
+
+
+def wait_for_copy(lab: Lab, standby: Machine) -> int:
+    """Wait until a host has a checkpoint that is worth resuming, and return its step."""
+    lab.wait_for_steps(standby, 20)
+    wait_for(lambda: copied_step(standby) >= 20, lab.processes, START_TIMEOUT)
+    return copied_step(standby)
+
+
+def assert_resumed_once(lab: Lab, survivor: Machine, copied: int) -> None:
+    """Assert that the run went back at most once, and no further than to the step ``copied``."""
+    steps = steps_of(survivor)
+    jumps = [(last, first) for last, first in itertools.pairwise(steps) if first != last + 1]
+    print(f"copied step {copied}; repeated {len(steps) - STEPS} steps: {jumps}")
+    assert len(jumps) <= 1
+    assert all(first >= copied for _, first in jumps)
+    assert set(steps) == {step for step, _ in lab.log()} == set(range(STEPS))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_attached_command_resumes_the_run(framework: str) -> None:
+    with open_lab(2, framework) as lab:
+        survivor, lost = lab.hosts
+        command = lab.start(*OPTIONS, "--driver", lost.name)
+        copied = wait_for_copy(lab, survivor)
+        lost.power_off()
+        release(survivor)
+        lab.finish(command)
+        assert_resumed_once(lab, survivor, copied)
+
+
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_devices_are_freed_and_one_of_two_commands_resumes_the_run(framework: str) -> None:
+    with open_lab(2, framework) as lab:
+        lost, survivor = lab.hosts
+        name = lab.detach(*OPTIONS)
+        copied = wait_for_copy(lab, survivor)
+        lost.power_off()
+        wait_for(lambda: not survivor.peers(), lab.processes, RECOVERY_TIMEOUT + CLEANUP_TIMEOUT)
+        release(survivor)
+        first = lab.attach(name)
+        second = lab.attach(name)
+        assert first.finish(START_TIMEOUT)[0] == 0, first.stderr
+        lab.finish(second)
+        assert_resumed_once(lab, survivor, copied)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+@pytest.mark.parametrize("finishes", [False, True], ids=["trains-on", "finishes"])
+def test_nothing_of_a_driver_that_was_cut_off_is_accepted(framework: str, finishes: bool) -> None:
+    with open_lab(2, framework) as lab:
+        deposed, survivor = lab.hosts
+        command = lab.start(*OPTIONS)
+        copied = wait_for_copy(lab, survivor)
+        old_peers = {peer for host in lab.hosts for peer in host.peers().values()}
+        deposed.cut_link()
+        last_shared = steps_of(deposed)[-1] + 1
+        if finishes:
+            release(deposed)
+            command.wait_until(lambda: STEPS - 1 in steps_of(deposed), START_TIMEOUT)
+        command.wait_until(lambda: (last_shared + 3, survivor.name) in lab.log(), START_TIMEOUT)
+        assert steps_of(deposed)[-1] > last_shared
+        deposed.restore_link()
+        command.wait_until(lambda: not old_peers & set(deposed.processes()), START_TIMEOUT)
+        lab.wait_for_steps(deposed, 3)  # it has joined its successor
+        release(*lab.hosts)
+        lab.finish(command)
+        assert_resumed_once(lab, survivor, copied)
+        assert {host for step, host in lab.log() if step > last_shared} == {survivor.name}
