@@ -273,11 +273,14 @@ class LocalDirectory(Directory):
     def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
         """See `Directory.read`."""
         path = self._root / key
-        with self._errors("read", key), contextlib.suppress(FileNotFoundError):
-            size = path.stat().st_size
-            with open_file(path) as file:
-                file.seek(offset)
-                return file.read(min(limit, size))
+        with (
+            self._errors("read", key),
+            contextlib.suppress(FileNotFoundError),
+            open_file(path) as file,
+        ):
+            size = file.seek(0, os.SEEK_END)  # by now, the path may lead to a newer file
+            file.seek(offset)
+            return file.read(min(limit, size))
         return None
 
     def list(self, prefix: str) -> dict[str, int]:

@@ -107,3 +107,17 @@ def test_a_failed_creation_without_hard_links_leaves_no_empty_file(
     with pytest.raises(StorageFailed, match="I/O error"):
         LocalDirectory(tmp_path, needs_links=False).create("manifest", b"{}")
     assert [*tmp_path.iterdir()] == []
+
+
+def test_file_that_is_replaced_during_a_read_is_not_truncated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = LocalDirectory(tmp_path)
+    storage.write("state", b"old")
+
+    def replace_and_open(path: Path) -> object:
+        storage.write("state", b"new and longer")
+        return path.open("rb")
+
+    monkeypatch.setattr(f"{LocalDirectory.__module__}.open_file", replace_and_open)
+    assert storage.read("state", 100) == b"new and longer"
