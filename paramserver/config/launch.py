@@ -62,7 +62,7 @@ class SshConfig(Section):
         python: An existing Python on the hosts, such as "~/venv/bin/python", that has paramserver's
             dependencies and the script's. By default, each host installs them into its cache.
         packages: Further requirements for the hosts to install, such as ``["jax[cuda13]"]``. One that
-            has a version or a URL replaces the driver's version.
+            has a version or a URL replaces the project's.
         driver: The host that runs the driver of ``run`` and ``train`` (``--driver``). The default is
             the first remote host that all others reach. With "localhost", it runs in the command.
         tunnel: Whether the shards stay on this machine, and the workers reach them through ``ssh -R``.

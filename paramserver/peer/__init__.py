@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from paramserver.peer.launch.logs import report_startup_progress
     from paramserver.peer.launch.managers import MANAGERS, create_launcher
     from paramserver.peer.launch.managers.local import LOOPBACK
+    from paramserver.peer.launch.managers.ssh.project.discovery import ProjectDependencies
     from paramserver.peer.launch.managers.ssh.requirements import find_packages
     from paramserver.peer.launch.managers.ssh.survey import SurveyedHost, survey_hosts
     from paramserver.peer.launch.supervisor import Supervisor, Verdict

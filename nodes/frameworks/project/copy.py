@@ -36,6 +36,10 @@ from paramserver.errors import BlobUnavailable, TryAgain
 from paramserver_kernels.operating_system import files_being_written
 
 LOCK_INTERVAL = 0.05
+MISSING_PACKAGE = (
+    "; this host may lack a package: for --on ssh, declare it in pyproject.toml or "
+    "requirements.txt, or add it to launch.ssh.packages"
+)
 Download = Callable[[Mapping[str, int], Callable[[memoryview], object]], None]
 """The blocking form of `ProjectClient.download`."""
 
@@ -260,11 +264,19 @@ def explain_omission(error: str, manifest: ProjectManifest, *, in_setup: bool = 
     # A plain word, such as "data", counts as a file's name only in a path or in quotation marks.
     paths = [word for word in error.split() if re.search(r"""[/'"]|\.\w""", word)]
     names = {name for path in paths for name in path.strip("'\":,()").split("/")}
+    module = re.search(r"No module named '([\w.]+)'", error)
+    if module is not None:  # git may ignore a generated module
+        parts = module[1].split(".")
+        names = {f"{parts[-1]}.py"}
+        if len(parts) > 1:  # an ignored directory such as wandb/ does not explain a missing wandb
+            names.update(parts)
     mentioned = [manifest.label(p) for p in manifest.omitted if os.path.basename(p) in names]
     if mentioned:
         return (
             f"; not sent to the workers: {join_first(mentioned, 3)}; add --include {mentioned[0]}"
         )
+    if re.search("ModuleNotFoundError|PackageNotFoundError|ImportError|No module named", error):
+        return MISSING_PACKAGE
     if "FileNotFoundError" in error or "No such file" in error:
         return "; this host has only the project's snapshot: send other files with --include PATH"
     if in_setup and manifest.omitted:  # a failed assertion or an empty dataset names no file

@@ -129,11 +129,15 @@ def take_snapshot(
         excluded, _credentials(config), ".py" if config.works_in_place else ""
     )
     root, code = os.getcwd(), _code_directory(command, file)
+    libraries = _libraries(config, file)
     try:
         root = str(find_root(Path(root)))
         selection.add_project(root)
         if code is not None and not is_within(code, root):
             selection.add_project(code)
+        for directory in sorted(libraries.keys() - excluded):
+            if directory not in selection.directories or directory in selection.omitted:
+                selection.add_project(directory)
         _check_size(selection, root, named, returned, config.project.max_size)
     except (UserError, OSError) as error:
         if not config.works_in_place:
@@ -153,7 +157,7 @@ def take_snapshot(
         files = _store_files(selection, named, cache, key, scratch)
         imported = [*filter(None, [code]), *map(os.path.realpath, filter(None, sys.path))]
         if not config.works_in_place:
-            imported += _editable_directories(files)
+            imported += [*_editable_directories(files), *libraries.values()]
         arguments = _locate_arguments(command, file, [root, *named, code or root])
         resumed = {
             path: files[path]._replace(is_open=path in open_logs)
@@ -183,6 +187,16 @@ def take_snapshot(
     }
     cache.remember(key, snapshot.digest, _Index.model_construct(files=known).encode())
     return snapshot
+
+
+def _libraries(config: ScriptConfig, script: Path) -> dict[str, str]:
+    """Return the directory of each local package that SSH hosts need, and its entry of ``sys.path``."""
+    if config.launch.on != "ssh" or config.works_in_place:
+        return {}
+    from paramserver.peer import ProjectDependencies  # slow to import
+
+    libraries = ProjectDependencies(config.launch.ssh, script).libraries
+    return {str(one.directory): str(one.search_path) for one in libraries.values()}
 
 
 def _normalize(path: str | Path) -> str:

@@ -16,6 +16,7 @@ from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.messages import ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import (
+    MISSING_PACKAGE,
     WorkingCopy,
     complete_snapshot,
     explain_git,
@@ -143,7 +144,8 @@ class WorkerProject:
             return end
         in_setup = self._is_main is None and bool(end.traceback)
         advice = explain_omission(end.error, self._manifest, in_setup=in_setup)
-        if advice and self._is_main is False:  # --include would send an earlier run's output
+        # --include would send an earlier run's output.
+        if advice not in ("", MISSING_PACKAGE) and self._is_main is False:
             advice += (
                 "; but if the main worker writes that file, call run.barrier() before reading it"
             )

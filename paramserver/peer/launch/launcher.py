@@ -67,15 +67,31 @@ class PeerCommand:
 
 @dataclass(frozen=True, slots=True)
 class Packages:
-    """The packages that a host must install.
+    """The packages that a host must install. A URL among them may contain a password.
 
     Attributes:
         requirements: What to install, in pip's notation.
         versions: The version to choose for each package, if the host needs that package.
+        constraints: The project's further limits on versions.
+        options: Further lines of the requirements file, such as ``--index-url``.
+        restricted: The lines of requirements files to install first, without dependencies. pip applies
+            an index or a check of hashes to a whole file, but these are meant for only some packages.
+        archives: The absolute paths of the wheels and sdists to send, by their SHA-256. They are read
+            only for a host that must build its environment.
+        metadata: The ``.dist-info`` files of the packages that the project's snapshot has, by path.
+        python: The versions of Python that the project supports, such as ">=3.12"; "" for any.
+        wheel: The hash of the paramserver with which the run has started; "" for this process's.
     """
 
     requirements: tuple[str, ...]
     versions: Mapping[str, str]
+    constraints: tuple[str, ...] = ()
+    options: tuple[str, ...] = ()
+    restricted: tuple[tuple[str, ...], ...] = ()
+    archives: Mapping[str, str] = field(default_factory=dict)
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    python: str = ""
+    wheel: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,10 @@ On the user's machine:
     survey        the first login: prepares all hosts, and describes them
     launcher      the second login: starts and observes the peers, and logs in again after a reboot
     connection    runs the agent through ``ssh``, and exchanges messages with it
+    options       combines the user's SSH configuration with the run's options
     failures      explains why ``ssh`` has exited
     requirements  finds the packages that the hosts must install
+    project       reads what the script's project declares
     wheel         packs the driver's own copy of paramserver
 
 On a host, with only the standard library:
@@ -22,6 +24,7 @@ On a host, with only the standard library:
     agent         answers the driver's requests, and kills the peers when the driver is gone
     daemonize     starts a run's daemon
     probes        tests the connections to the other hosts
+    installer     builds an environment with uv or pip
     cache         keeps the environments, and deletes old ones
 """
 

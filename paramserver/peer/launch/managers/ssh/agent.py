@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import errno
 import hashlib
 import importlib.metadata
 import io
@@ -33,14 +32,12 @@ import os
 import platform
 import queue
 import select
-import shutil
 import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
-import venv
 import zipfile
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -57,6 +54,13 @@ from paramserver.peer.launch.managers.ssh.daemonize import (
     kills_at_logout,
     start_daemon,
     watch_daemon,
+)
+from paramserver.peer.launch.managers.ssh.installer import (
+    DISK_FULL,
+    MAX_QUOTED,
+    EnvironmentSpec,
+    Installer,
+    installation_error,
 )
 from paramserver.peer.launch.managers.ssh.probes import (
     PROBE_TIMEOUT,
@@ -76,13 +80,6 @@ MAX_OUTPUT = 2000
 """The most characters that are reported from the output of a daemon that has failed."""
 MARK_VARIABLE = "_PARAMSERVER_AGENT"
 """Marks an agent's descendants, so that it also finds those that have left their process group."""
-MAX_QUOTED = 300
-"""The most characters that are quoted from an installer's output."""
-_DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-
-
-class RequestError(Exception):
-    """A request has failed; the message is for the user. The agent cannot import `errors`."""
 
 
 class Agent:
@@ -140,7 +137,7 @@ class Agent:
             handlers[kind](**arguments)
         except Exception as error:
             reason = str(error) or repr(error)
-            if isinstance(error, OSError) and error.errno in _DISK_FULL:
+            if isinstance(error, OSError) and error.errno in DISK_FULL:
                 reason = f"its disk is full: free some space for {_cache_directory()}"
             self._send("failed", reason=reason)
 
@@ -196,8 +193,9 @@ class Agent:
     def _prepare(
         self,
         wheel: str,
-        requirements: list[str] | None,
-        versions: dict[str, str],
+        spec: EnvironmentSpec | None,
+        names: list[str],
+        metadata: dict[str, str],
         cache_size: int,
     ) -> None:
         """Provide the software with which the peers run.
@@ -207,8 +205,9 @@ class Agent:
 
         Args:
             wheel: The hash of the driver's paramserver.
-            requirements: What to install into a virtual environment; None to use this Python as it is.
-            versions: The driver's version of each package.
+            spec: The virtual environment to build; None to use this Python as it is.
+            names: The packages whose versions to report in that case.
+            metadata: Further files for Python's search path, by their relative paths.
             cache_size: The cache's limit in bytes.
         """
         cache = Cache(_cache_directory(), cache_size)
@@ -217,18 +216,21 @@ class Agent:
         installed = {}
         try:
             unpacked = cache.use(f"wheel-{wheel}", lambda into, _: self._fetch("paramserver", into))
-            if requirements is None:
-                installed = {name: _installed_version(name) for name in versions}
+            search_path = str(unpacked)
+            if metadata:
+                entry = cache.use(f"metadata-{_key(metadata)}", partial(_write_files, metadata))
+                search_path += f"{os.pathsep}{entry}"
+            if spec is None:
+                installed = {name: _installed_version(name) for name in names}
             else:
                 # Hosts of different kinds may share a home directory.
                 python = [sys.executable, sys.version, platform.machine(), platform.libc_ver()]
-                key = hashlib.sha256(json.dumps([python, requirements, versions]).encode())
-                install = partial(self._install, requirements, versions)
-                environment = cache.use(f"environment-{key.hexdigest()[:20]}", install)
+                install = partial(self._install, spec)
+                environment = cache.use(f"environment-{_key([python, spec])}", install)
                 self._python = str(environment / "bin/python")
         finally:
             cache.evict()
-        for name, first in (("PYTHONPATH", unpacked), ("PATH", Path(self._python).parent)):
+        for name, first in (("PYTHONPATH", search_path), ("PATH", Path(self._python).parent)):
             self._variables[name] = os.pathsep.join(filter(None, [str(first), os.getenv(name)]))
         self._send("prepared", installed=installed)
 
@@ -237,29 +239,9 @@ class Agent:
         with zipfile.ZipFile(io.BytesIO(base64.b64decode(self._archives.get()))) as archive:
             archive.extractall(directory)
 
-    def _install(
-        self, requirements: Sequence[str], versions: Mapping[str, str], directory: Path, lock: int
-    ) -> None:
-        """Create a virtual environment, and install ``requirements`` from this host's index."""
-        uv = shutil.which("uv") or shutil.which("uv", path=Path.home() / ".local/bin")
-        self._send("progress", text=f"installing packages with {'uv' if uv else 'pip'}")
-        venv.create(directory, symlinks=True)
-        python = str(directory / "bin/python")
-        constraints = directory / "constraints.txt"
-        constraints.write_text("".join(f"{name}=={versions[name]}\n" for name in versions))
-        # /tmp is often too small for PyTorch, and a killed installer would leave its files there.
-        scratch = directory / "tmp"
-        scratch.mkdir()
-        if uv:
-            command = [uv, "pip", "install", "--python", python]
-        else:
-            try:
-                self._run_installer([python, "-m", "ensurepip"], scratch, lock)
-            except RequestError:  # Debian's and Ubuntu's Python come without it
-                self._fetch("pip", next(directory.glob("lib/*/site-packages")))
-            command = [python, "-m", "pip", "install", "--no-input", "--no-user", "--no-compile"]
-        self._run_installer([*command, "-c", str(constraints), "--", *requirements], scratch, lock)
-        shutil.rmtree(scratch)
+    def _install(self, spec: EnvironmentSpec, directory: Path, lock: int) -> None:
+        installer = Installer(directory, partial(self._run_installer, lock=lock), self._fetch)
+        installer.install(spec, lambda text: self._send("progress", text=text))
 
     def _run_installer(self, command: Sequence[str], scratch: Path, lock: int) -> None:
         variables = {"TMPDIR": str(scratch), "PYTHONPATH": "", "PYTHONSAFEPATH": "1"}
@@ -272,7 +254,7 @@ class Agent:
                     self._send("progress", text=text)
         self._processes.discard(process)
         if process.returncode != 0:
-            raise _installation_error(lines or [f"exit code {process.returncode}"])
+            raise installation_error(lines or [f"exit code {process.returncode}"])
 
     def _spawn(
         self, command: Sequence[str], variables: Mapping[str, str], descriptor: int
@@ -338,30 +320,18 @@ def _cache_directory() -> Path:
     return (configured if configured.is_absolute() else Path.home() / ".cache") / "paramserver/ssh"
 
 
+def _key(content: object) -> str:
+    return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()[:20]
+
+
+def _write_files(files: Mapping[str, str], directory: Path, _lock: int) -> None:
+    for path, text in files.items():
+        (directory / path).parent.mkdir(exist_ok=True)
+        (directory / path).write_text(text, "utf-8")
+
+
 def _installed_version(package: str) -> str | None:
     try:
         return importlib.metadata.version(package).partition("+")[0]
     except importlib.metadata.PackageNotFoundError:
         return None
-
-
-def _installation_error(lines: Sequence[str]) -> Exception:
-    """Return the error that explains the last lines of a failed pip or uv."""
-    for code in _DISK_FULL:
-        if any(os.strerror(code) in line for line in lines):
-            return OSError(code, os.strerror(code))
-    reason = lines[-1]
-    for index, line in enumerate(lines):
-        if line.startswith("ERROR: ") and not line.startswith("ERROR: Ignored "):
-            reason = line.removeprefix("ERROR: ")
-            break
-        if line.startswith(("error: ", "× ")):  # the cause follows on further lines
-            reason = " ".join(list(lines)[index:]).partition(" ")[2]
-            break
-    for line in lines:  # pip calls it a conflict even if the index just lacks the driver's version
-        if pinned := line.partition("The user requested (constraint) ")[2]:
-            reason = f"{pinned} is unavailable there, or conflicts with another package"
-    return RequestError(
-        f"the installation failed ({reason[:MAX_QUOTED]}): check its package index, or name an "
-        "existing Python in launch.ssh.python"
-    )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import hashlib
 import json
 import os
 import selectors
@@ -20,31 +21,29 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from paramserver.base import PauseAwareClock, format_bytes
+from packaging.specifiers import SpecifierSet
+
+from paramserver.base import PauseAwareClock, echo, format_bytes
 from paramserver.config import SshConfig
 from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.launch.children import KILL_TIMEOUT, POLL_INTERVAL
 from paramserver.peer.launch.launcher import LOCALHOST, Packages
-from paramserver.peer.launch.managers.ssh import agent, cache, daemonize, probes
+from paramserver.peer.launch.managers.ssh import agent, cache, daemonize, installer, probes
 from paramserver.peer.launch.managers.ssh.failures import last_line, login_error
+from paramserver.peer.launch.managers.ssh.options import ssh_options
 from paramserver.peer.launch.managers.ssh.wheel import own_wheel, pack, package_files
 from paramserver_kernels import operating_system
 
 Message = dict[str, Any]
 
-SSH_OPTIONS = (
-    "BatchMode=yes",  # several hosts cannot share a prompt; an unknown host key is then an error
-    "ConnectTimeout=10",
-    "ControlMaster=no",  # uses a shared connection, but starts none that would outlive the run
-    "LogLevel=INFO",  # `failures` needs the messages
-    "RemoteCommand=none",
-    "ServerAliveInterval=5",
-)
 LOGIN_TIMEOUT = 60.0
-"""Seconds within which the agent must start."""
+"""Seconds within which the agent must start, besides the time that ``ssh`` may take to connect."""
+DOWNLOAD_TIMEOUT = 1800
+"""Seconds for which a login waits for uv to download a Python."""
 MIN_SILENCE = 10.0
 """The shortest silence, in seconds, after which either side gives up the connection."""
 PROGRESS_INTERVAL = 10.0
@@ -59,34 +58,52 @@ The driver's Python version comes first, because the driver's packages are most 
 
 _LOADER = f"""
 import json, sys, types
-print('\\n{agent.PREFIX}{{"kind": "loading"}}', flush=True)
+version = sys.version_info[:3]
+print('\\n{agent.PREFIX}{{"kind": "loading", "python": "%d.%d.%d"}}' % version, flush=True)
 message = json.loads(sys.stdin.buffer.readline())
 for name, source in message["modules"].items():
     module = sys.modules[name] = types.ModuleType(name)
     exec(compile(source, name, "exec"), vars(module))
 module.Agent().serve(message["timeout"])
 """
+_ASK_UV = f"""
+for uv in uv ~/.local/bin/uv; do
+  command -v "$uv" >/dev/null || continue
+  found() {{ "$uv" python find --system --no-project "$1" </dev/null 2>/dev/null; }}
+  load "$(found 3.{sys.version_info.minor} || found '>=3.11')"
+  UV_PYTHON_INSTALL_BIN=0 "$uv" python install 3.{sys.version_info.minor} </dev/null >&2 &
+  waited=0
+  while kill -0 $! 2>/dev/null; do
+    printf '\\n%s\\n' '{agent.PREFIX}{{"kind": "downloading"}}'
+    [ $((waited += 1)) -lt {DOWNLOAD_TIMEOUT} ] || kill $!
+    sleep 1
+  done
+  load "$(found '>=3.11')"
+  echo 'it has no Python 3.11 or newer, and `uv python install` fails there' >&2; exit 3
+done
+"""
 
 
 def login_script(python: str | None) -> str:
     """Return the shell script that starts Python on an SSH host, ready to receive the agent's code.
 
-    The script uses the interpreter ``python`` if given, and otherwise searches the host's PATH.
+    The script uses the interpreter ``python`` if given, and otherwise searches the host's PATH. If that
+    has none, the host's uv finds or downloads one.
     """
     if python is None:
         candidates = shlex.join(dict.fromkeys(PYTHONS))
-        error = "it has no Python 3.11 or newer on its PATH: install one, or set launch.ssh.python"
+        error = "it has no Python 3.11 or newer: install one or uv there, or set launch.ssh.python"
     else:
         in_home = python.startswith("~/")
         candidates = "~/" + shlex.quote(python[2:]) if in_home else shlex.quote(python)
         error = f"it has no Python 3.11 or newer at {python} (launch.ssh.python)"
     # Older versions reject -P. The braces make the shell read all of this before it executes any.
     return f"""{{
-for python in {candidates}; do
-  if "$python" -P -S -c '' </dev/null >/dev/null 2>&1; then
-    exec "$python" -P -c {shlex.quote(_LOADER)}
-  fi
-done
+load() {{
+  "$1" -P -S -c '' </dev/null >/dev/null 2>&1 && exec "$1" -P -c {shlex.quote(_LOADER)}
+}}
+for python in {candidates}; do load "$python"; done
+{_ASK_UV if python is None else ""}
 printf '\\n%s\\n' {shlex.quote(error)} >&2; exit 3
 }}
 """
@@ -111,11 +128,10 @@ def log_in(
     """
     timeout = max(timeout, MIN_SILENCE)
     command = ["sh"]
+    connecting = 0
     if host != LOCALHOST:
-        # The count ends an ssh that has lost both its driver and its link.
-        options = [*SSH_OPTIONS, f"ServerAliveCountMax={int(timeout / 5) + 1}"]
-        own = ["-T", "-x", *(f"-o{one}" for one in options), *forward]
-        command = ["ssh", *config.options, *own, "--", host, "sh"]  # an option's first value counts
+        options, connecting = ssh_options(host, config.options, timeout)
+        command = ["ssh", *options, *forward, "--", host, "sh"]
     try:
         pipe = subprocess.PIPE
         # Ctrl-C must not reach ssh, because the run still needs its peers to stop gracefully.
@@ -125,7 +141,8 @@ def log_in(
     except OSError as error:
         raise NotReady(f"cannot run {command[0]} on this machine: {error.strerror}") from error
     with process, contextlib.closing(AgentConnection(host, process, stop)) as connection:
-        connection.start_agent(sys.executable if host == LOCALHOST else config.python, timeout)
+        python = sys.executable if host == LOCALHOST else config.python
+        connection.start_agent(python, timeout, connecting)
         yield connection
 
 
@@ -156,15 +173,27 @@ class AgentConnection:
         self._heard_at = self._heartbeat_at = self._clock.read(time.monotonic())
         self._timeout = LOGIN_TIMEOUT
         self._has_agent = False
+        self._python_version = ""
         self.noise = ""
         self.errors = ""
         self.silence = 0.0
 
-    def start_agent(self, python: str | None, timeout: float) -> None:
-        """Send the agent's source code to the host, and wait until the agent runs; see `log_in`."""
+    def start_agent(self, python: str | None, timeout: float, connecting: float) -> None:
+        """Send the agent's source code to the host, and wait until the agent runs; see `log_in`.
+
+        ``connecting`` is the number of seconds that ``ssh`` may take to connect.
+        """
+        self._timeout += connecting
         self._unsent += login_script(python).encode()
-        self.wait_for("loading")
-        names = [module.__name__ for module in (operating_system, daemonize, probes, cache, agent)]
+        message = self.wait_for("loading", "downloading")
+        if message["kind"] == "downloading":
+            echo(f"{self._host}: installing Python with uv")
+            message = self.wait_for("loading")
+        self._python_version = message["python"]
+        names = [
+            module.__name__
+            for module in (operating_system, daemonize, probes, cache, installer, agent)
+        ]
         files = own_wheel().files
         modules = {name: files[name.replace(".", "/") + ".py"].decode() for name in names}
         self.send("load", modules=modules, timeout=timeout)
@@ -199,10 +228,10 @@ class AgentConnection:
             raise NotReady(message["reason"])
         return message
 
-    def wait_for(self, kind: str) -> Message:
-        """Wait for the agent's next message of type ``kind``, discarding any other messages."""
+    def wait_for(self, *kinds: str) -> Message:
+        """Wait for the agent's next message of one of ``kinds``, discarding any other messages."""
         while True:
-            if (message := self.receive()) is not None and message["kind"] == kind:
+            if (message := self.receive()) is not None and message["kind"] in kinds:
                 return message
 
     def _transfer(self) -> None:
@@ -249,9 +278,10 @@ class AgentConnection:
         """
         self.send(
             "prepare",
-            wheel=own_wheel().hash,
-            requirements=packages.requirements if config.python is None else None,
-            versions=packages.versions,
+            wheel=packages.wheel or own_wheel().hash,
+            spec=None if config.python else _environment_spec(packages, self._python_version),
+            names=list(packages.versions),
+            metadata=dict(packages.metadata),
             cache_size=config.cache_size,
         )
         started = reported_at = time.monotonic()
@@ -261,11 +291,9 @@ class AgentConnection:
                 case {"kind": "prepared", "installed": installed}:
                     return dict(installed)
                 case {"kind": "missing", "package": package}:
-                    files = package_files("pip") if package == "pip" else own_wheel().files
-                    if not files:
-                        raise NotReady("it has no installer: install uv or python3-venv there")
-                    archive = pack(files)
-                    report(f"sending {package} ({format_bytes(len(archive))})")
+                    archive = pack(_requested_files(package, packages))
+                    label = Path(packages.archives.get(package, package)).name
+                    report(f"sending {label} ({format_bytes(len(archive))})")
                     self.send("archive", content=base64.b64encode(archive).decode())
                 case {"kind": "progress", "text": text} if not progress:
                     report(text)
@@ -307,3 +335,41 @@ class AgentConnection:
             self._process.wait(agent.STOP_TIMEOUT + 2 * KILL_TIMEOUT if is_alive else 0)
         except subprocess.TimeoutExpired:
             operating_system.kill_group(self._process.pid)
+
+
+def _environment_spec(packages: Packages, python: str) -> installer.EnvironmentSpec:
+    """Return the environment for a host whose agent runs on the version ``python``."""
+    pythons = []
+    supported = SpecifierSet(packages.python) & ">=3.11"
+    if python not in supported:
+        # The versions of the packages are most likely to exist for the user's own Python.
+        pythons = [str(supported & f"==3.{sys.version_info.minor}.*"), str(supported)]
+    pins = [f"{name}=={version}" for name, version in packages.versions.items()]
+    return installer.EnvironmentSpec(
+        requirements=[*packages.options, *packages.requirements],
+        constraints=[*pins, *packages.constraints],
+        restricted=list(map(list, packages.restricted)),
+        archives=sorted(packages.archives),
+        pythons=pythons,
+    )
+
+
+def _requested_files(package: str, packages: Packages) -> Mapping[str, bytes]:
+    """Return the files of "pip", of "paramserver", or of the archive with the hash ``package``."""
+    if package == "pip":
+        files = package_files("pip")
+        if not files:
+            raise NotReady("it has no installer: install uv or python3-venv there")
+        return files
+    if package == "paramserver" and packages.wheel in ("", own_wheel().hash):
+        return own_wheel().files
+    if package in packages.archives:
+        path = Path(packages.archives[package])
+        with contextlib.suppress(OSError):
+            content = path.read_bytes()
+            if hashlib.sha256(content).hexdigest() == package:
+                return {path.name: content}
+    raise NotReady(
+        f"it lacks {packages.archives.get(package, package)}, which has changed on this machine "
+        "since the run started: restore that, or stop the run and resume it"
+    )

@@ -48,6 +48,9 @@ def test_git_decides_also_from_a_subdirectory_and_in_a_nested_repository() -> No
     above = {"train.py", "tracked.bin", ".gitignore", "inner/b.py", "inner/.gitignore"}
     assert names(snapshot) == {"a.py", *(f"../{name}" for name in above)}
     assert "--include ../data" in explain_omission("No file '../data/rows'", snapshot.manifest)
+    advice = explain_omission("No module named 'data'", snapshot.manifest, in_setup=True)
+    assert "launch.ssh.packages" in advice
+    assert "--include" not in advice
     assert explain_omission("ValueError: bad data here", snapshot.manifest) == ""
     assert names(take("a.py", include=["../data"])) - names(snapshot) == {"../data/rows"}
 

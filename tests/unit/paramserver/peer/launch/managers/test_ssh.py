@@ -2,6 +2,7 @@
 
 import io
 import os
+import sys
 import threading
 import zipfile
 from collections.abc import Iterator
@@ -100,3 +101,20 @@ def test_agent_without_its_driver_kills_even_a_peers_daemon(
         if loss == "closed":
             agent.close()
         assert wait_for_exit(processes, 30) == []
+
+
+def test_slow_login_to_a_host_without_python_gets_one_from_uv(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    programs = {
+        "ssh": '[ "$1" = -G ] && echo connecttimeout 90 || exec /bin/sh',
+        "uv": f'[ "$2" = install ] && : >"$0.done"; [ -e "$0.done" ] && echo {sys.executable}',
+        "sleep": "",
+    }
+    for name, text in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(connections, "LOGIN_TIMEOUT", 0.0)  # which leaves the user's 90 s
+    with connections.log_in("box", SshConfig(), 100, threading.Event()):
+        assert (tmp_path / "uv.done").exists()
