@@ -54,13 +54,16 @@ def survey_for(settings: RunSettings, plan: PlanPeers, script: Path | None) -> S
         raise UserError("--on ssh needs --hosts, such as --hosts localhost,me@gpu-box")
     if launch.memory is not None:
         raise UserError("--memory (launch.memory): SSH cannot reserve memory: omit it")
+    for name in launch.ssh.gpus_by_host:
+        if name not in launch.ssh.hosts:
+            raise UserError(f"--host-gpus (launch.ssh.gpus): {name} is not among --hosts")
     plan(settings)  # reports invalid numbers before the long installation
     if script is not None:
         announce_variables(launch)
     # Shards and workers reach an object store by themselves, if the driver has that extra.
     packages = find_packages(launch.ssh, script, extras=[] if launch.ssh.python else ["s3"])
     hosts = survey_hosts(launch.ssh, packages, cluster.advertise)
-    return Survey(hosts, packages)
+    return Survey([_with_chosen_gpus(settings, host) for host in hosts], packages)
 
 
 def place_peers(
@@ -133,9 +136,6 @@ class _Planner:
         """
         settings = self._settings
         cluster = settings.cluster
-        for name in settings.launch.ssh.gpus_by_host:
-            if name not in settings.launch.ssh.hosts:
-                raise UserError(f"--host-gpus (launch.ssh.gpus): {name} is not among --hosts")
         hosts = [_with_chosen_gpus(settings, host) for host in hosts]
         ready = [host for host in hosts if host.is_ready]
         down = [host for host in hosts if not host.is_ready]

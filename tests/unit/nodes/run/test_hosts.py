@@ -111,9 +111,8 @@ def test_a_late_host_gets_workers_for_its_gpus_within_the_users_number() -> None
 def test_the_user_chooses_a_hosts_gpus(script: bool) -> None:
     peers = place([BIG, DOWN], 'launch.ssh.gpus=["big=3", "down=1"]', script=script)
     assert workers(peers) == [("big", "3", "16"), ("down", "1", None)]
-    for choice, cause in (("big=0", "big has no GPU 0"), ("bug=2", "bug is not among")):
-        with pytest.raises(UserError, match=cause):
-            place([BIG], f'launch.ssh.gpus=["{choice}"]', script=script)
+    with pytest.raises(UserError, match="big has no GPU 0"):
+        place([BIG], 'launch.ssh.gpus=["big=0"]', script=script)
 
 
 def test_resume_command_names_the_hosts() -> None:
@@ -128,6 +127,7 @@ def test_resume_command_names_the_hosts() -> None:
         ("--on ssh", "needs --hosts"),
         ("--host-gpus a=0", "needs --on ssh"),
         ("--on ssh --hosts a --host-gpus 0,1", "gpu-box=0,2"),
+        ("--on ssh --hosts a --host-gpus b=0", "b is not among"),
         ("--hosts a", "needs --on ssh"),
         ("--on ssh --hosts=-oProxyCommand=id", "not a host"),
         ("--on ssh --hosts=me@-v", "not a host"),
