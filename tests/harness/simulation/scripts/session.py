@@ -38,7 +38,7 @@ class SimulatedSession(ScriptSession):
         self._members = peers
         self._min_workers = min_workers
 
-    def _place(self, settings: RunSettings, *_: object, **__: object) -> Peers:  # type: ignore[override]
+    def _place(self, settings: RunSettings, *_: object, **__: object) -> Peers:
         launched = [peer for peer in self._members if peer.is_launched and not peer.is_lost]
         assert self._project is not None
         command = PeerCommand("paramserver", tuple(self._project.worker_options))

@@ -266,5 +266,5 @@ def test_search_spreads_its_trials_over_the_hosts(tmp_path: Path) -> None:
     search += ["--device", "numpy", "--peers", "1", "--parallel", "2"]
     with open_ssh() as network, start(network, tmp_path, [*search, *network.options]) as running:
         assert running.finish(START_TIMEOUT)[0] == 0, running.stderr
-        logs = "".join(log.read_text() for log in tmp_path.rglob("host1-peer-0.log"))
+        logs = "".join(log.read_text() for log in tmp_path.rglob("*-peer-0.log"))
         assert all(f"listening on {host.address}" in logs for host in network.hosts)
