@@ -67,6 +67,9 @@ def simulate(
     library: Annotated[
         bool, typer.Option("--library", help="Simulate clients that publish and pull versions.")
     ] = False,
+    takeover: Annotated[
+        bool, typer.Option("--takeover", help="Simulate a run over SSH that loses its hosts.")
+    ] = False,
     jobs: Annotated[
         int | None, typer.Option(min=1, help="Parallel processes (default: one per core).")
     ] = None,
@@ -94,6 +97,7 @@ def simulate(
         lost_state=lost_state,
         follow=follow,
         library=library,
+        takeover=takeover,
     ):
         completed += 1
         events.update(result.events)

@@ -6,7 +6,8 @@ A mutation is a TOML file in ``tests/mutations``. Its ``bug`` describes the defe
 run has sparse tables; with ``slow-network = true``, compression or DiLoCo. With
 ``faulty-disk = true``, they damage checkpoints. With ``scripts = true``, the workers execute a script.
 With ``lost-state = true``, the coordinator restarts. With ``follow = true``, the run follows files.
-With ``library = true``, clients publish and pull versions.
+With ``library = true``, clients publish and pull versions. With ``takeover = true``, a run over SSH
+loses its hosts.
 
 ``seed`` is the seed that last detected the bug. It is tried first, so that a run is short. A change of
 timing can make it miss; `run_mutations` then searches all seeds, and records the new one in the file.
@@ -44,6 +45,7 @@ KINDS = (
     "lost-state",
     "follow",
     "library",
+    "takeover",
 )
 """The options of the simulator that a mutation can set."""
 

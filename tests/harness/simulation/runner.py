@@ -24,6 +24,7 @@ from tests.harness.simulation.bursts import checked_bursts
 from tests.harness.simulation.clocks import jumping_clocks
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.controls import Controls
+from tests.harness.simulation.daemons.scenario import TakeoverScenario, run_takeover_scenario
 from tests.harness.simulation.detached import DetachedScenario, run_detached_scenario
 from tests.harness.simulation.disk_faults import DiskScenario, run_disk_scenario
 from tests.harness.simulation.durability import (
@@ -107,6 +108,7 @@ def simulate(
     lost_state: bool = False,
     follow: bool = False,
     library: bool = False,
+    takeover: bool = False,
 ) -> SeedResult:
     """Simulate a seed's run, or else its durable table or detached run, and check all invariants.
 
@@ -115,7 +117,7 @@ def simulate(
     a table or a run has its checkpoints on a disk that fails. With ``scripts``, the workers execute a
     script. With ``lost_state``, the coordinator restarts under a library's table. With ``follow``, the
     run's data arrives file by file. With ``library``, clients publish and pull versions, or with
-    ``rows`` they set, delete and scan rows.
+    ``rows`` they set, delete and scan rows. With ``takeover``, daemons keep a run on its hosts.
     """
     if seed % GC_INTERVAL == 0:
         gc.collect()
@@ -123,6 +125,8 @@ def simulate(
     scenario = (
         DurableScenario.generate(seed, rows=rows)
         if durable
+        else TakeoverScenario.generate(seed)
+        if takeover
         else RowEditScenario.generate(seed)
         if library and rows
         else VersionedScenario.generate(seed)
@@ -149,6 +153,7 @@ def simulate_scenario(
     | VersionedScenario
     | DiskScenario
     | DetachedScenario
+    | TakeoverScenario
     | ScriptScenario
     | FollowScenario
     | LostStateScenario,
@@ -202,6 +207,8 @@ def simulate_scenario(
                 if isinstance(scenario, DiskScenario)
                 else run_script_scenario(scenario, loop, trace, Path(directory), events)
                 if isinstance(scenario, ScriptScenario)
+                else run_takeover_scenario(scenario, loop, trace, Path(directory), events)
+                if isinstance(scenario, TakeoverScenario)
                 else run_detached_scenario(scenario, loop, trace, Path(directory))
                 if isinstance(scenario, DetachedScenario)
                 else _run_scenario(scenario, loop, trace, Path(directory), ledger, storage=storage)

@@ -26,6 +26,7 @@ def run_seeds(
     lost_state: bool = False,
     follow: bool = False,
     library: bool = False,
+    takeover: bool = False,
 ) -> Iterator[SeedResult]:
     """Simulate the seeds in ``jobs`` processes, and yield the results in order."""
     run = partial(
@@ -40,6 +41,7 @@ def run_seeds(
         lost_state=lost_state,
         follow=follow,
         library=library,
+        takeover=takeover,
     )
     if jobs == 1:
         yield from map(run, seeds)

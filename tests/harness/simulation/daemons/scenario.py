@@ -1,0 +1,345 @@
+"""The faults of a run on its hosts. Each starts from a healthy run, so that its cost can be checked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import TypeVar
+
+from paramserver.checkpoint import MODEL_FILE
+from paramserver.peer import LOCALHOST
+from paramserver.training import EVENTS_FILE, term_of
+from tests.harness.simulation.daemons.world import CLUSTER, RUN, Host, World
+from tests.harness.simulation.loop import InvariantViolation, SimulatedLoop
+from tests.harness.simulation.network import Fabric, Uplink
+from tests.harness.simulation.trace import Trace
+
+T = TypeVar("T")
+
+LAYOUTS = (("a", "b"), ("a", "b", "c"), ("a", LOCALHOST), ("a", "b", LOCALHOST), ("a",))
+SINGLE_HOST_FAULTS = ("laptop_away", "reboot", "driver_fails", "chaos")
+FAULTS = (*SINGLE_HOST_FAULTS, "power_loss", "cut_off", "hand_over", "full_disk", "slow_copy")
+ENDINGS = ("attached", "overnight", "lost_result", "lost_stop")
+LONG = 3 * CLUSTER.recovery_timeout
+"""Seconds after which a takeover would have happened."""
+EXIT_TIMEOUT = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class TakeoverScenario:
+    """A run's hosts, the first of which drives it, the methods of `Story` to call, and its ending."""
+
+    hosts: tuple[str, ...]
+    faults: tuple[str, ...]
+    ending: str
+
+    @classmethod
+    def generate(cls, seed: int) -> TakeoverScenario:
+        """Return the scenario of a seed."""
+        random = Random(seed)
+        hosts = random.choice(LAYOUTS)
+        kinds = (*FAULTS, "chaos", "cut_off") if len(hosts) > 1 else SINGLE_HOST_FAULTS
+        return cls(hosts, tuple(random.choices(kinds, k=2)), random.choice(ENDINGS))
+
+    def __str__(self) -> str:
+        return f"hosts {','.join(self.hosts)}: {', '.join(self.faults)}; ends {self.ending}"
+
+
+class Story:
+    """Lets things happen to a run, and checks their outcomes."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._random = world.loop.random
+
+    @property
+    def _others(self) -> list[Host]:
+        return [one for one in self._world.hosts.values() if one is not self._world.driver_host]
+
+    @property
+    def _standby(self) -> Host:
+        return max(self._others, key=lambda host: (host.copy, host.name != LOCALHOST))
+
+    @property
+    def _has_remote_pair(self) -> bool:
+        return "b" in self._world.hosts and self._world.driver_host.name != LOCALHOST
+
+    async def _until(self, what: str, holds: Callable[[], object], seconds: float = 60.0) -> None:
+        deadline = self._world.loop.time() + seconds
+        while not holds():
+            if self._world.loop.time() > deadline:
+                raise InvariantViolation(f"waited {seconds:g} s for {what}: {self._world.lines}")
+            await asyncio.sleep(0.5)
+
+    async def _in_command(self, work: Coroutine[None, None, T]) -> T:
+        context = self._world.commands[0].program.process.context.copy()
+        return await self._world.loop.create_task(work, context=context)
+
+    def _cut(self, name: str, others: Iterable[str]) -> None:
+        """Drop the packets between machines, in one direction or in both."""
+        directions = self._random.choice((slice(1), slice(1, 2), slice(2)))
+        for other in set(others) - {name}:
+            self._world.fabric.silent.update([(name, other), (other, name)][directions])
+
+    def _heal(self) -> None:
+        for direction in sorted(self._world.fabric.silent):
+            self._world.fabric.heal(direction)
+
+    async def _first_step_after(self, tenure: int, seconds: float = 60.0) -> int:
+        steps = self._world.steps
+        await self._until("a driver", lambda: max(steps) > tenure and steps[max(steps)], seconds)
+        return steps[max(steps)][0]
+
+    async def submit(self) -> None:
+        """Start the run as ``--detach`` does, but stay attached."""
+        world = self._world
+        world.attach()
+        await asyncio.sleep(0.5)
+        (command,) = world.commands
+        await self._in_command(command.failover.start("a"))
+        await self._in_command(command.runs.submit(RUN, {}, {"data/x": lambda: b"examples"}))
+        standby = await self._in_command(command.failover.wait_for_copy())
+        if self._has_remote_pair:
+            world.check(world.hosts[standby or ""].copy[0] == 1, "the inputs were not copied")
+
+    async def settle(self) -> None:
+        """Repair everything, and wait until all hosts work for one driver, whose run is copied."""
+        world = self._world
+        self._heal()
+        world.fabric.uplinks.clear()
+        world.fabric.lossy = 0.0
+        world.desired = list(world.hosts)
+        world.command_dies = None
+        for host in world.hosts.values():
+            host.is_on = True
+            host.disk.full = False
+            host.changes_left = 0
+            host.login_seconds = 0.0
+        world.attach(2 - len(world.commands))
+        await asyncio.sleep(self._random.uniform(2.0, 4.0))
+        before = world.driver_host.copy
+
+        def is_healthy() -> bool:
+            tenure = max(world.steps, default=0)
+            copies = [one.copy for one in self._others or [world.driver_host]]
+            return (
+                all(one.peers and one.peers.address == str(tenure) for one in world.hosts.values())
+                and not any(one.has_driver for one in self._others)
+                and term_of(tenure) == max(world.terms) == max(copies)[0]
+                and max(copies) > before
+            )
+
+        await self._until("a healthy run", is_healthy)
+
+    async def laptop_away(self) -> None:
+        """The user's machine sleeps, is off or offline, or misses one host. That costs nothing."""
+        world = self._world
+        if world.driver_host.name == LOCALHOST:
+            return
+        before = (len(world.terms), len(world.steps))
+        how = self._random.choice(("asleep", "off", "offline", "one host"))
+        self._cut(LOCALHOST, [world.driver_host.name] if how == "one host" else world.hosts)
+        local = [one.program for one in self._others if one.name == LOCALHOST]
+        programs = filter(None, [*local, *(command.program for command in world.commands)])
+        asleep = [program.process for program in programs if how == "asleep"]
+        for process in asleep:
+            world.loop.freeze(process)
+        if how == "off":
+            world.detach()
+        await asyncio.sleep(LONG)
+        for process in asleep:
+            world.loop.thaw(process)
+        await asyncio.sleep(self._random.uniform(0.0, 5.0))
+        await self.settle()
+        world.check((len(world.terms), len(world.steps)) == before, f"{how}: the run was restarted")
+
+    async def reboot(self) -> None:
+        """The driver's host comes back at once, and resumes from its own disk without a long wait."""
+        world = self._world
+        host = world.driver_host
+        host.power_off()
+        host.is_on = True
+        step = host.copy[1]
+        first = await self._first_step_after(max(world.steps), CLUSTER.recovery_timeout)
+        world.check(first > step, "a reboot has lost a checkpoint")
+
+    async def driver_fails(self) -> None:
+        """The driver crashes or hangs, and its daemon replaces it in the same term."""
+        world = self._world
+        terms = len(world.terms)
+        world.driver_host.driver_fault = self._random.choice(("crash", "hang"))
+        await self._first_step_after(max(world.steps))
+        world.check(len(world.terms) == terms, "a driver's failure has begun a term")
+
+    async def power_loss(self) -> None:
+        """The driver's host dies, with or without commands. The best copy's login may be slow."""
+        world = self._world
+        tenure = max(world.steps)
+        world.driver_host.power_off()
+        step = self._standby.copy[1]
+        world.command_dies = self._random.choice((None, "before saving", "after saving"))
+        if self._random.random() < 0.5:
+            world.detach()
+            await asyncio.sleep(LONG)
+            world.check(max(world.steps) == tenure, "a driver has started without a command")
+            if self._standby.name != LOCALHOST:
+                self._standby.login_seconds = self._random.choice((0.0, LONG))
+            world.attach(2)
+        first = await self._first_step_after(tenure, 90.0)
+        world.check(first > step, f"step {step} was copied, but the run repeats step {first}")
+
+    async def cut_off(self) -> None:
+        """The driver's host is cut off and trains on. It returns, and rejoins without a command."""
+        world = self._world
+        if not self._has_remote_pair:
+            return
+        old = world.driver_host
+        self._cut(old.name, [*world.hosts, LOCALHOST])
+        await self._until("a takeover", lambda: world.driver_host is not old)
+        if self._random.random() < 0.5:
+            # Only the commands reach it again, with requests that they sent before the takeover.
+            world.fabric.heal((old.name, LOCALHOST))
+            world.fabric.heal((LOCALHOST, old.name))
+        await self._until("a new driver", lambda: world.driver_host.has_driver)
+        if world.driver_host.name == LOCALHOST:
+            return
+        world.detach()
+        self._heal()
+        await self._until("the deposed driver's end", lambda: not old.has_driver, LONG)
+        if self._random.random() < 0.5:
+            # It crashes while it replaces its fork, and then has to continue the run.
+            old.changes_left = self._random.randint(1, 15)
+            await asyncio.sleep(5.0)
+            world.driver_host.power_off()
+            old.changes_left = 0
+            old.is_on = True
+            world.attach(2)
+            await self._first_step_after(max(world.steps))
+
+    async def hand_over(self) -> None:
+        """The user removes the driver's host. If it is reachable, no step is repeated."""
+        world = self._world
+        old = world.driver_host
+        tenure = max(world.steps)
+        is_reachable = old.name == LOCALHOST or self._random.random() < 0.7
+        if not is_reachable:
+            self._cut(old.name, [*world.hosts, LOCALHOST])
+        world.desired.remove(old.name)
+        first = await self._first_step_after(tenure)
+        if is_reachable:
+            world.check(first == world.steps[tenure][-1] + 1, "a handover has repeated steps")
+        self._heal()
+        await self._until("the host to leave", lambda: not old.has_daemon and not old.disk.files)
+
+    async def full_disk(self) -> None:
+        """The standby's disk fills up. Another host takes its place, or else the user is told."""
+        world = self._world
+        self._standby.disk.full = True
+        before = world.driver_host.copy
+        told = len(world.lines)
+        if len(self._others) > 1:
+            await self._until("another standby", lambda: self._standby.copy > before)
+        else:
+            await self._until("a warning", lambda: "No space" in "".join(world.lines[told:]))
+
+    async def slow_copy(self) -> None:
+        """One copy takes longer than the driver keeps its files, and the standby still advances."""
+        world = self._world
+        others = {host.name for host in self._others}
+        world.fabric.uplinks.append(Uplink(others, 0.7, 1e6))
+        await asyncio.sleep(2.0)
+        before = world.driver_host.copy
+        await self._until("a slow copy", lambda: self._standby.copy > before)
+
+    async def chaos(self) -> None:
+        """Faults overlap. Only the invariants hold, and the run must recover afterward."""
+        world = self._world
+        random = self._random
+        world.fabric.lossy = random.choice((0.0, 0.02))
+        for _ in range(6):
+            host = random.choice([world.driver_host, *world.hosts.values()])
+            kind = random.choice(("crash", "crash", "cut", "repair", "commands"))
+            if kind == "crash":
+                host.changes_left = random.randint(1, 20)
+            elif kind == "cut":
+                self._cut(host.name, [*world.hosts, LOCALHOST][random.randint(0, 1) :])
+            elif kind == "repair":
+                self._heal()
+                for one in world.hosts.values():
+                    one.is_on = True
+            else:
+                world.detach()
+                world.attach(2)
+                world.command_dies = random.choice((None, "before saving", "after saving"))
+            await asyncio.sleep(random.choice((0.5, 3.0, 15.0)) * random.uniform(0.5, 1.0))
+
+    async def end(self, ending: str) -> None:
+        """End the run, fetch and check its result, and delete it."""
+        world = self._world
+        hosts = world.hosts.values()
+        if ending == "lost_stop" and self._others:
+            world.driver_host.driver_fault = "hang"
+            await asyncio.sleep(1.5)
+            await self._in_command(world.commands[0].runs.stop(RUN))
+            await asyncio.sleep(2.0)
+            world.driver_host.power_off()
+        else:
+            world.last_step = max(step for steps in world.steps.values() for step in steps) + 1
+        drivers = len(world.steps)
+        if ending in ("overnight", "lost_result") and world.driver_host.name != LOCALHOST:
+            world.detach()
+            await self._until("the end", lambda: not world.driver_host.has_driver)
+            await self._until(
+                "the daemons to exit",
+                lambda: not any(one.has_daemon for one in hosts),
+                EXIT_TIMEOUT,
+            )
+            if ending == "lost_result" and self._has_remote_pair:
+                world.driver_host.power_off()
+            world.attach(2)
+        await self._until(
+            "the result", lambda: all(one.state and one.state.ended for one in world.commands)
+        )
+        command = world.commands[0]
+        folder = world.new_folder()
+        state = await self._in_command(command.runs.download(RUN, folder))
+        model = (folder / MODEL_FILE).read_bytes()
+        steps = [int(line.split()[0]) for line in model.splitlines()]
+        world.check(model == (folder / EVENTS_FILE).read_bytes(), "the log is not the model's")
+        if world.last_step is None:
+            world.check(state.status == "stopped", f"the stopped run is {state.status}")
+        else:
+            world.check(steps == [*range(1, world.last_step + 1)], f"the model has steps {steps}")
+            world.check(len(world.steps) == drivers, "a run that had ended was trained again")
+        await self._until("all logins", lambda: all(one.has_daemon == one.is_on for one in hosts))
+        missed = await self._in_command(command.failover.delete())
+        world.desired.clear()
+        await self._until("the deletion", lambda: not any(one.has_daemon for one in hosts), 2.0)
+        world.check(missed == [one.name for one in hosts if not one.is_on], f"missed {missed}")
+        world.check(not any(one.disk.files for one in hosts if one.is_on), "files are left")
+        world.detach()
+        await asyncio.sleep(CLUSTER.timeout)
+
+
+async def run_takeover_scenario(
+    scenario: TakeoverScenario,
+    loop: SimulatedLoop,
+    trace: Trace,
+    directory: Path,
+    events: Counter[str],
+) -> None:
+    """Submit a run, inject the faults, and check the result that a command downloads."""
+    world = World(Fabric(loop, trace), scenario.hosts, directory)
+    story = Story(world)
+    await story.submit()
+    await story.settle()
+    for fault in scenario.faults:
+        trace.add(loop.time(), f"fault: {fault}")
+        await getattr(story, fault)()
+        await story.settle()
+    await story.end(scenario.ending)
+    events["takeovers"] += len(world.terms) - 1

@@ -1,0 +1,363 @@
+"""The hosts of a run with their daemons, and the user's commands, which log in to them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from pathlib import Path
+
+from paramserver.base import cancel_and_wait, gather_or_cancel
+from paramserver.checkpoint import attempt_and_step, decode_manifest
+from paramserver.checkpoint.storage.directory import Content
+from paramserver.config import ClusterConfig
+from paramserver.errors import BlobUnavailable, NotReady, ParamserverError, StorageFailed
+from paramserver.peer import LOCALHOST, Failover, Membership
+from paramserver.peer.daemon.messages import Appointment, DriverEndpoint, RegisterDriver
+from paramserver.peer.daemon.service import Daemon
+from paramserver.rpc import ConnectionPool, Identity, ReceiveBudget
+from paramserver.training import MANIFEST_FILE, RunState, RunWriter, StoredRun, StoredRuns, term_of
+from tests.harness.simulation.daemons.trainer import Trainer
+from tests.harness.simulation.durability import MemoryDirectory
+from tests.harness.simulation.loop import Process
+from tests.harness.simulation.network import Fabric, SimulatedNetwork
+
+RUN = "run"
+CLUSTER = ClusterConfig(timeout=4.0, recovery_timeout=8.0)
+
+
+class Disk(MemoryDirectory):
+    """One process's access to its host's files, which calls ``before_change`` for each of them."""
+
+    def __init__(self, files: dict[str, bytes], before_change: Callable[[], None]) -> None:
+        super().__init__()
+        self.files = files
+        self._before_change = before_change
+
+    def write(self, key: str, *parts: Content) -> None:
+        """See `Directory.write`."""
+        self._before_change()
+        super().write(key, *parts)
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """See `Directory.delete`."""
+        for key in keys:
+            self._before_change()
+            super().delete([key])
+
+
+class Program:
+    """A process on the machine ``name``, which runs ``main`` until that returns or is killed."""
+
+    def __init__(
+        self, world: World, name: str, main: Callable[[Program], Coroutine[None, None, None]]
+    ) -> None:
+        self._world = world
+        self.process = Process(name)
+        identity = Identity(RUN, name, next(world.numbers))
+        self.network = SimulatedNetwork(world.fabric, self.process, identity, CLUSTER.timeout / 2)
+        self.pool = ConnectionPool(self.network)
+        self.is_alive = True
+        self.task = world.loop.create_task(main(self), context=self.process.context.copy())
+        self.task.add_done_callback(
+            self._on_exit, context=world.loop.default_process.context.copy()
+        )
+
+    def _on_exit(self, task: asyncio.Task[None]) -> None:
+        self.kill()
+        if not task.cancelled():
+            task.result()
+
+    def kill(self, *, silently: bool = False) -> None:
+        """End the process; ``silently`` as in a power loss."""
+        if self.is_alive:
+            self.is_alive = False
+            self._world.fabric.isolate(self.process, silently=silently)
+            self._world.loop.thaw(self.process)
+            self.task.cancel()
+
+
+class Host:
+    """A machine, whose files outlive its daemons.
+
+    Attributes:
+        changes_left: The number of changes to its disk after which it loses power, if positive.
+        driver_fault: "crash" or "hang", if its driver is about to do that.
+        peers: The driver for which it runs peers.
+    """
+
+    def __init__(self, world: World, name: str) -> None:
+        self._world = world
+        self.name = name
+        self.disk = Disk({}, lambda: None)
+        self.is_on = True
+        self.program: Program | None = None
+        self.address: str | None = None
+        self.login_seconds = 0.0
+        self.changes_left = 0
+        self.driver_fault: str | None = None
+        self.has_driver = False
+        self.peers: DriverEndpoint | None = None
+
+    @property
+    def has_daemon(self) -> bool:
+        """True while its daemon's process exists."""
+        return self.program is not None and self.program.is_alive
+
+    @property
+    def copy(self) -> tuple[int, int]:
+        """The term and the checkpoint's step of the state on its disk."""
+        state = StoredRun(self.disk, RUN).state()
+        return (term_of(state.tenure), attempt_and_step(state.checkpoint)[1]) if state else (0, 0)
+
+    def start_daemon(self) -> None:
+        """Start a daemon, unless one runs."""
+        if not self.has_daemon:
+            self.program = Program(self._world, self.name, self._serve)
+
+    def power_off(self) -> None:
+        """End all processes without a word, and check that the disk holds a whole state."""
+        self.is_on = False
+        self.changes_left = 0
+        if self.program is not None:
+            self.program.kill(silently=True)
+        stored = StoredRun(self.disk, RUN)
+        state = stored.state()
+        try:
+            for name, parts in (stored.read_index(state) if state else {}).items():
+                content = b"".join(map(stored.read_part, parts))
+                if name == MANIFEST_FILE:
+                    keys = map(stored.checkpoint_key, decode_manifest(content).sizes)
+                    self._world.check(set(keys) <= self.disk.files.keys(), "a copy lacks a file")
+        except BlobUnavailable as error:
+            self._world.check(False, f"the copy on {self.name} is broken: {error}")
+
+    def _before_change(self, program: Program) -> None:
+        self.changes_left -= 1
+        if self.changes_left == 0:
+            self.power_off()
+        if not program.is_alive:
+            raise StorageFailed("this process has died")
+
+    async def _serve(self, program: Program) -> None:
+        world = self._world
+        self.disk = Disk(self.disk.files, partial(self._before_change, program))
+
+        async def listen() -> str:
+            return address
+
+        daemon = Daemon(
+            RUN,
+            self.name,
+            self.disk,
+            world.new_folder(),
+            program.pool,
+            CLUSTER,
+            listen,
+            partial(self._run_driver, program),
+            self._run_peers,
+            lambda appointment: appointment.address,
+        )
+        address, _ = await program.network.listen(
+            self.name, 0, lambda one: daemon.handlers[type(one.message)](one), ReceiveBudget()
+        )
+        self.address = address
+        if await daemon.run():
+            self.disk.files.clear()
+
+    async def _run_peers(self, endpoint: DriverEndpoint, leaving: asyncio.Event) -> None:
+        self._world.check(self.peers is None, f"{self.name} runs the peers of two drivers")
+        self.peers = endpoint
+        try:
+            await leaving.wait()
+        finally:
+            self.peers = None
+
+    async def _run_driver(
+        self, program: Program, state: RunState, appointment: Appointment
+    ) -> str | None:
+        world = self._world
+        is_appointed = world.terms.get(term_of(state.tenure)) == self.name
+        world.check(is_appointed, f"{self.name} drives in a term that is not recorded for it")
+        world.check(state.tenure not in world.steps, "two drivers have one tenure")
+        world.check(not self.has_driver, f"{self.name} runs two drivers")
+        world.steps[state.tenure] = []
+        writer = RunWriter(StoredRun(self.disk, RUN), state, world.new_folder())
+        trainer = Trainer(writer, world.on_step)
+        training = asyncio.create_task(trainer.driver.run(trainer.train))
+        heartbeat = RegisterDriver(DriverEndpoint(str(state.tenure), b""))
+        self.has_driver = True
+        self.driver_fault = None
+        try:
+            while not training.done() and self.driver_fault is None:
+                with contextlib.suppress(ParamserverError):
+                    reply = await program.pool.request(appointment.address, heartbeat, timeout=1.0)
+                    if reply.hand_over:
+                        trainer.driver.hand_over()
+                await asyncio.wait({training}, timeout=1.0)
+            await cancel_and_wait(training)
+            if self.driver_fault == "hang":
+                await asyncio.Event().wait()
+            return self.driver_fault
+        finally:
+            self.has_driver = False
+            await cancel_and_wait(training)
+            error = None if training.cancelled() else training.exception()
+            world.check(isinstance(error, ParamserverError | None), f"a driver raised {error!r}")
+
+
+class Command:
+    """An attached command. It reads the run's state, and supervises once it has the lock."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._logging_in = set(world.hosts) - {LOCALHOST}
+        self.has_lock = False
+        self.state: RunState | None = None
+        self.program = Program(world, LOCALHOST, self._attach)
+        self.failover = Failover(
+            self._daemons,
+            lambda: world.record,
+            self._save,
+            lambda: Membership(tuple(world.desired), (LOCALHOST,)),
+            self.program.pool,
+            CLUSTER,
+            world.echo,
+            self._logging_in.__contains__,
+            lambda host: not world.hosts[host].is_on and world.is_linked(host),
+        )
+        self.runs = StoredRuns(self.failover.locate, self.program.pool, CLUSTER)
+
+    def _daemons(self) -> dict[str, str]:
+        hosts = self._world.hosts.items()
+        return {
+            name: one.address for name, one in hosts if one.address and name not in self._logging_in
+        }
+
+    def _save(self, appointment: Appointment) -> None:
+        world = self._world
+        if appointment.term not in world.terms and world.command_dies is not None:
+            if world.command_dies == "after saving":
+                world.save(appointment)
+            world.command_dies = None
+            self.program.kill()
+            world.loop.call_later(1.0, world.attach)
+            raise asyncio.CancelledError
+        world.save(appointment)
+
+    async def _attach(self, program: Program) -> None:
+        logins = map(self._log_in, self._world.hosts.values())
+        await gather_or_cancel([*logins, self._watch(), self._supervise()])
+
+    async def _log_in(self, host: Host) -> None:
+        world = self._world
+        await asyncio.sleep(host.login_seconds)
+        while True:
+            is_wanted = host.name in world.desired and (host.name != LOCALHOST or self.has_lock)
+            if is_wanted and host.is_on and world.is_linked(host.name):
+                host.start_daemon()
+            await asyncio.sleep(0.1)
+            self._logging_in.discard(host.name)
+            await asyncio.sleep(1.0)
+
+    async def _supervise(self) -> None:
+        async with self._world.lock:
+            self.has_lock = True
+            try:
+                await self.failover.supervise()
+            finally:
+                local = self._world.hosts.get(LOCALHOST)
+                if local is not None and local.program is not None:
+                    local.program.kill()
+
+    async def _watch(self) -> None:
+        world = self._world
+        while True:
+            with contextlib.suppress(NotReady):
+                self.state = await self.runs.state(RUN)
+                if self.state is not None:
+                    is_current = world.terms[term_of(self.state.tenure)] == world.driver_host.name
+                    world.check(is_current, "a command has accepted the state of a deposed driver")
+            await asyncio.sleep(1.0)
+
+
+class World:
+    """The machines of one run, and what has happened on them.
+
+    Attributes:
+        terms: The host of each recorded term.
+        steps: The steps that each tenure has begun.
+        last_step: The step after which the run ends, once that is decided.
+        command_dies: "before saving" or "after saving", if the command dies at the next takeover.
+        lines: What the commands have told the user.
+    """
+
+    def __init__(self, fabric: Fabric, names: Sequence[str], directory: Path) -> None:
+        self.fabric = fabric
+        self.loop = fabric.loop
+        self._directory = directory
+        self.numbers = itertools.count()
+        self.hosts = {name: Host(self, name) for name in names}
+        self.desired = list(names)
+        self.lock = asyncio.Lock()
+        self.record: Appointment | None = None
+        self.terms: dict[int, str] = {}
+        self.steps: dict[int, list[int]] = {}
+        self.last_step: int | None = None
+        self.command_dies: str | None = None
+        self.lines: list[str] = []
+        self._commands: list[Command] = []
+
+    @property
+    def commands(self) -> list[Command]:
+        """The commands that are attached."""
+        return [command for command in self._commands if command.program.is_alive]
+
+    @property
+    def driver_host(self) -> Host:
+        """The host of the recorded term."""
+        return self.hosts[self.terms[max(self.terms)]]
+
+    def attach(self, count: int = 1) -> None:
+        """Start commands at the same moment."""
+        self._commands += [Command(self) for _ in range(count)]
+
+    def detach(self) -> None:
+        """Kill all commands."""
+        for command in self.commands:
+            command.program.kill()
+
+    def save(self, appointment: Appointment) -> None:
+        """Replace the record."""
+        host = self.terms.setdefault(appointment.term, appointment.host)
+        self.check(host == appointment.host, "a term has two hosts")
+        self.record = appointment
+
+    def on_step(self, tenure: int, step: int) -> bool:
+        """Return True, and count the step, if the run needs it."""
+        if self.last_step is not None and step > self.last_step:
+            return False
+        self.steps[tenure].append(step)
+        return True
+
+    def is_linked(self, host: str) -> bool:
+        """Return True if the network carries a login to the host."""
+        return self.fabric.silent.isdisjoint({(LOCALHOST, host), (host, LOCALHOST)})
+
+    def new_folder(self) -> Path:
+        """Create an empty folder."""
+        folder = self._directory / str(next(self.numbers))
+        folder.mkdir()
+        return folder
+
+    def echo(self, line: str) -> None:
+        """Record a line for the user."""
+        self.lines.append(line)
+        self.fabric.trace.add(self.loop.time(), line)
+
+    def check(self, holds: bool, violation: str) -> None:
+        """End the simulation unless an invariant holds."""
+        if not holds:
+            self.loop.violations.append(violation)
