@@ -96,10 +96,8 @@ class Failover:
         self._reports: Reports = {}
         self._hands_over = False
         self._heard_at = -math.inf  # when the driver's host last answered this command
-        self._missed_since = (
-            self._now()
-        )  # since when it has not, while this machine was as it is now
-        self._has_warned = False
+        self._missed_since = self._now()  # restarts when this machine wakes or goes online
+        self._warnings: set[str] = set()  # since the run was last healthy
 
     async def locate(self) -> list[str]:
         """Return the address of the recorded term's host, for `StoredRuns`; or raise `NotReady`."""
@@ -153,7 +151,10 @@ class Failover:
         return None
 
     async def delete(self) -> list[str]:
-        """End the run's processes and delete its files, and return the hosts that were not reached."""
+        """End the run's processes and delete its files, and return the hosts that were not reached.
+
+        The caller must have stopped restarting the daemons.
+        """
         replies = await self._ask(dict.fromkeys(self._daemons(), DismissDaemon()))
         return [host for host in self._desired().hosts if host not in replies]
 
@@ -216,17 +217,18 @@ class Failover:
         if report is None:
             return self._judge_silence(appointment)
         has_run = report.copy is not None and report.copy.term == appointment.term
-        if not report.drives and not has_run:
-            return f"{host} has lost the run" if self._knows_all_copies(appointment) else None
-        self._heard_at = self._now()
-        self._missed_since = self._now()
+        if report.drives or has_run:
+            self._heard_at = self._now()
+            self._missed_since = self._now()
+        elif not self._knows_all_copies(appointment):
+            return None
         if has_run and report.copy is not None and report.copy.ended:
             return None
         if not report.drives:
             return f"the run's processes on {host} have ended"
         if report.problem is None:
-            self._has_warned = False
-        else:
+            self._warnings.clear()
+        elif not self._warnings:  # its text may change with every attempt
             self._warn(report.problem)
         standby = self._reports.get(report.standby or "")
         if host not in appointment.hosts and standby is not None and report.safe_step is not None:
@@ -301,10 +303,9 @@ class Failover:
         return True
 
     def _warn(self, text: str) -> None:
-        """Show a warning, unless one was shown since the run was last healthy."""
-        if not self._has_warned:
+        if text not in self._warnings:
             self._echo(f"warning: {text}")
-        self._has_warned = True
+        self._warnings.add(text)
 
     def _address(self, host: str) -> str:
         address = self._daemons().get(host)

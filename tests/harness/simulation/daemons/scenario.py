@@ -316,8 +316,8 @@ class Story:
             world.check(steps == [*range(1, world.last_step + 1)], f"the model has steps {steps}")
             world.check(len(world.steps) == drivers, "a run that had ended was trained again")
         await self._until("all logins", lambda: all(one.has_daemon == one.is_on for one in hosts))
+        world.is_deleted = True
         missed = await self._in_command(command.failover.delete())
-        world.desired.clear()
         await self._until("the deletion", lambda: not any(one.has_daemon for one in hosts), 2.0)
         world.check(missed == [one.name for one in hosts if not one.is_on], f"missed {missed}")
         world.check(not any(one.disk.files for one in hosts if one.is_on), "files are left")

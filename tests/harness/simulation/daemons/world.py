@@ -254,7 +254,7 @@ class Command:
     async def _log_in(self, host: Host) -> None:
         world = self._world
         await asyncio.sleep(host.login_seconds)
-        while True:
+        while not world.is_deleted:
             is_wanted = host.name in world.desired and (host.name != LOCALHOST or self.has_lock)
             if is_wanted and host.is_on and world.is_linked(host.name):
                 host.start_daemon()
@@ -307,6 +307,7 @@ class World:
         self.steps: dict[int, list[int]] = {}
         self.last_step: int | None = None
         self.command_dies: str | None = None
+        self.is_deleted = False
         self.lines: list[str] = []
         self._commands: list[Command] = []
 
