@@ -305,11 +305,12 @@ class Story:
             "the result", lambda: all(one.state and one.state.ended for one in world.commands)
         )
         command = world.commands[0]
-        folder = world.new_folder()
-        state = await self._in_command(command.runs.download(RUN, folder))
-        model = (folder / MODEL_FILE).read_bytes()
+        view = await self._in_command(command.runs.view(RUN))
+        state = view.state
+        model = await self._in_command(view.read(MODEL_FILE))
+        events = await self._in_command(view.read(EVENTS_FILE))
         steps = [int(line.split()[0]) for line in model.splitlines()]
-        world.check(model == (folder / EVENTS_FILE).read_bytes(), "the log is not the model's")
+        world.check(model == events, "the log is not the model's")
         if world.last_step is None:
             world.check(state.status == "stopped", f"the stopped run is {state.status}")
         else:
