@@ -118,11 +118,14 @@ class Host:
             self.program = Program(self._world, self.name, self._serve)
 
     def power_off(self) -> None:
-        """End all processes without a word, and check that the disk holds a whole state."""
+        """End all processes without a word."""
         self.is_on = False
         self.changes_left = 0
         if self.program is not None:
             self.program.kill(silently=True)
+
+    def _check_copy(self) -> None:
+        """Check that a power loss at this moment would leave a whole state on the disk."""
         stored = StoredRun(self.disk, RUN)
         state = stored.state()
         try:
@@ -135,6 +138,8 @@ class Host:
             self._world.check(False, f"the copy on {self.name} is broken: {error}")
 
     def _before_change(self, program: Program) -> None:
+        if not self.has_driver:
+            self._check_copy()
         self.changes_left -= 1
         if self.changes_left == 0:
             self.power_off()
