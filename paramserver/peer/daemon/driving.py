@@ -53,6 +53,8 @@ class StandbyChoice:
             if now - heard < self._cluster.timeout and poll.host in appointment.hosts
         ]
         best = max(live, key=rank, default=None)
+        if best is not None and best.error is not None:  # all have failed, so they take turns
+            best = live[int(now // self._cluster.recovery_timeout) % len(live)]
         self.host = None
         self.safe_step = None
         reason = None

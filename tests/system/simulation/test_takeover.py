@@ -19,7 +19,7 @@ from tests.harness.simulation.runner import simulate, simulate_scenario, unwind
 from tests.harness.simulation.trace import Trace
 
 SCENARIOS = [
-    TakeoverScenario(("a", "b", "c"), ("power_loss", "full_disk"), "lost_result"),
+    TakeoverScenario(("a", "b", "c"), ("full_disk", "full_disk", "power_loss"), "lost_result"),
     TakeoverScenario(("a", "b"), ("cut_off", "hand_over", "chaos"), "lost_stop"),
     TakeoverScenario(("a", "localhost"), ("laptop_away", "slow_copy", "full_disk"), "overnight"),
     TakeoverScenario(("a",), ("reboot", "driver_fails"), "attached"),
