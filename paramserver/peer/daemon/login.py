@@ -17,7 +17,7 @@ from paramserver.errors import NotReady, TryAgain
 from paramserver.peer.daemon.job import PORT_TAKEN, DaemonJob, DaemonSettings, Relays
 from paramserver.peer.launch.launcher import LOCALHOST, Packages, describe_exit
 from paramserver.peer.launch.managers.local import LOOPBACK
-from paramserver.peer.launch.managers.ssh.connection import AgentConnection, Message, log_in
+from paramserver.peer.launch.managers.ssh.connection import AgentConnection, log_in
 from paramserver.peer.launch.managers.ssh.failures import last_line
 from paramserver.peer.launch.managers.ssh.launcher import RETRY_INTERVAL, TUNNEL_PORTS
 from paramserver.peer.launch.managers.ssh.survey import SurveyedHost, describe_host, prepare_host
@@ -136,8 +136,8 @@ class DaemonLogin:
                         return
                     case {"kind": "listening"}:
                         self._record_success(entrance)
-                    case {"kind": "exited"} as message:
-                        self._handle_exit(message)
+                    case {"kind": "exited", "code": code, "output": output}:
+                        self._handle_exit(code, output)
                         return
                 _check_forwarding(connection, entrance)
         raise TryAgain(f"the run's daemon has not started there within {START_TIMEOUT:g} s")
@@ -168,11 +168,11 @@ class DaemonLogin:
         self.error = None
         self.is_first = False
 
-    def _handle_exit(self, message: Message) -> None:
-        if message["code"] == PORT_TAKEN:
+    def _handle_exit(self, code: int, output: str) -> None:
+        if code == PORT_TAKEN:
             self._port = choose_port()
-        elif message["code"]:
-            reason = last_line(message["output"]) or describe_exit(message["code"])
+        elif code:
+            reason = last_line(output) or describe_exit(code)
             raise TryAgain(f"the run's daemon has failed there: {reason}")
 
 
