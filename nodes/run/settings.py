@@ -79,7 +79,7 @@ class TrackingConfig(Section):
     """The `tracking` section: the trackers that receive the learning curves. `""` unsets a key.
 
     Attributes:
-        tensorboard: TensorBoard's log directory, on the driver's machine. Each run writes to a
+        tensorboard: TensorBoard's log directory, on the user's machine. Each run writes to a
             subdirectory with its name. Requires the extra `tensorboard`.
         mlflow: The name of an MLflow experiment, on the server that the environment variable
             `MLFLOW_TRACKING_URI` names. Requires the extra `mlflow`.

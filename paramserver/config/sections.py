@@ -226,8 +226,8 @@ class ClusterConfig(Section):
         timeout: How long a request may go without progress.
         recovery_timeout: How long a run survives without workers, or while it is unreachable; and
             how long ``start`` and ``worker`` wait for their coordinator.
-        pause_timeout: How long a standing cluster keeps the state of a recipe's run whose driver is
-            gone. The run is paused meanwhile, and ``paramserver runs attach`` picks it up.
+        pause_timeout: How long a standing cluster keeps the state of a detached run whose driver is
+            gone. The run is paused until a shard has started another driver.
         session_timeout: How long the coordinator keeps a silent peer's session. Defaults to 4, or to
             0.4 times ``timeout`` if that is less.
         failure_timeout: How long a peer, or a link between two shards, may be silent before its

@@ -22,7 +22,7 @@ class Result:
     Attributes:
         run: Name of the run.
         recipe: Name of its recipe.
-        status: "done", "stopped" or "failed"; "detached" if it was handed to a cluster.
+        status: "done", "stopped" or "failed"; "detached" if it may go on without this command.
         error: Why the run failed, or None.
         cause: The name of that error's class in `paramserver.errors`, such as "Diverged" or
             "NoWorkers"; None unless the run failed. Unlike the text, it is stable across releases.
@@ -31,7 +31,7 @@ class Result:
         examples: Examples trained.
         repeated_examples: Examples that SSP or ASP may have trained twice after a failure.
         seconds: Training time, excluding startup, validation and evaluation.
-        total_seconds: Wall-clock time of the whole command.
+        total_seconds: Wall-clock time of the whole command, or since a detached run was submitted.
         longest_pause: Longest time between two steps, in seconds.
         samples_per_second: Mean training throughput.
         time_breakdown: Seconds of ``compute``, ``network`` and ``waiting`` in the last attempt, in

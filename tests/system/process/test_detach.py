@@ -358,7 +358,7 @@ def test_a_detached_warm_start_begins_with_the_submitters_weights(
     with standing(tmp_path, zookeeper, hold, shards=1) as cluster:
         cluster.command("user", "train", *short, "--output", "cold")
         warm = (*short, "--set=model.weights=cold/model.safetensors")
-        cluster.command("user", "train", *warm, "--output", "attached")
+        cluster.command("user", "train", *warm, "--output", "attached", "--resume=auto")
         name = cluster.command("user", "train", *warm, "--detach").stdout.strip()
         cluster.command("user", "runs", "attach", name, "--output", "detached")
     cold, attached, detached = (

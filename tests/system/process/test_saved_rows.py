@@ -57,7 +57,7 @@ def test_a_detached_warm_start_begins_with_the_submitters_rows(
         values = np.ones((5, MappedRows.open(TensorFile(cold))["fields"].dim), np.float32)
         add_rows(cold, {"fields": coalesce(ids, values)})
         warm = (*TRAIN, f"--set=model.weights=cold/{MODEL_FILE}")
-        cluster.command("user", *warm, "--output", "attached")
+        cluster.command("user", *warm, "--output", "attached", "--resume=auto")
         name = cluster.command("user", *warm, "--detach").stdout.strip()
         cluster.command("user", "runs", "attach", name, "--output", "detached")
     assert sha256(home / "detached" / MODEL_FILE) == sha256(home / "attached" / MODEL_FILE)
