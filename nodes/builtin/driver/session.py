@@ -45,6 +45,7 @@ from paramserver.errors import (
     Diverged,
     NotReady,
     ParamserverError,
+    Unavailable,
     UserError,
 )
 from paramserver.monitor import is_predictable
@@ -170,7 +171,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
 
         Raises:
             UserError: That is ``required``, and not possible.
-            NotReady: That is ``required``, and the cluster is unreachable.
+            NotReady: The cluster is unreachable.
         """
         if recipe.follow.enabled:
             obstacle = "cannot follow a folder: run the command as a service, with --resume auto"
@@ -184,8 +185,9 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             try:
                 if run_loop(has_storage(recipe, self._join)):
                     return True
-            except NotReady:
-                if required:  # or else the driver in this process waits for the cluster
+            except NotReady as error:
+                # If ZooKeeper answers but has no such cluster yet, a driver here waits for its peers.
+                if required or isinstance(error.__cause__, Unavailable):
                     raise
             obstacle = (
                 f"needs storage, but no shard of cluster {recipe.cluster.name} has cluster.storage: "

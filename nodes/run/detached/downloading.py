@@ -155,7 +155,7 @@ class Download:
                     local = os.pread(file.fileno(), part.size, offset)
                     content = await view.runs.complete_part(self._run, part, local)
                     if not content.startswith(local):
-                        common = os.path.commonprefix([local, content])  # noqa: RUF071
+                        common = os.path.commonprefix([local, content]) or b""  # noqa: RUF071
                         local = common[: common.rfind(b"\n") + 1]
                         cut(offset + len(local))
                     file.write(content[len(local) :])
