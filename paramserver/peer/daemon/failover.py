@@ -94,6 +94,7 @@ class Failover:
         self._timeout = min(cluster.timeout, MAX_REPORT_TIMEOUT)
         self._now = asyncio.get_running_loop().time
         self._reports: Reports = {}
+        self._logging_in: set[str] = set()
         self._hands_over = False
         self._heard_at = -math.inf  # when the driver's host last answered this command
         self._missed_since = self._now()  # restarts when this machine wakes or goes online
@@ -169,6 +170,9 @@ class Failover:
             started = self._now()
             was_online = self._is_online
             appointment = self._revise()
+            # This comes first, because a host whose login ends during the round was not asked.
+            hosts = (appointment.host, *appointment.hosts) if appointment is not None else ()
+            self._logging_in = set(filter(self._is_logging_in, hosts))
             requests = {host: self._request_for(host, appointment) for host in self._daemons()}
             self._reports = await self._ask(requests)
             if self._has_slept(started) or self._is_online != was_online or not self._reports:
@@ -270,7 +274,7 @@ class Failover:
     def _knows_all_copies(self, appointment: Appointment) -> bool:
         """Return True once every host that may hold a better copy has had its time to answer."""
         missing = {appointment.host, *appointment.hosts} - self._reports.keys()
-        if not self._reports or any(map(self._is_logging_in, missing)):
+        if not self._reports or missing & self._logging_in:
             return False
         waited = self._now() - self._missed_since
         return waited >= (self._patience if missing - {appointment.host} else self._timeout)
