@@ -15,7 +15,12 @@ import typer
 from pydantic import BaseModel, ConfigDict
 
 from nodes.builtin import JOURNAL_FILE
-from nodes.cli.runs.selection import call, read_checkpoint_spec, read_rows, read_state, stored_row
+from nodes.cli.runs.selection import (
+    call,
+    read_checkpoint_spec,
+    read_hosted_row,
+    read_rows,
+)
 from nodes.run import AUTH_FILE, RECIPE_FILE, find_records, parse_path, read_marker
 from paramserver.base import echo, format_columns, gather_or_cancel, open_file, pluralize, run_loop
 from paramserver.checkpoint import CHECKPOINTS_DIR, ObjectUrl
@@ -97,6 +102,10 @@ def list_runs(
         lines.append(line)
         if row["resume"]:
             lines.append(f"    resume with: {row['resume']}")
+        if row.get("copied_step") is not None:
+            lines.append(
+                f"    at step {row['steps']}; {row['standby']} has a copy of step {row['copied_step']}"
+            )
         if row.get("hosts"):
             lines.append(
                 f"    on {', '.join(row['hosts'])}; get it with: paramserver runs attach {row['run']}"
@@ -114,11 +123,11 @@ def _add_runs_on_hosts(rows: dict[Path, dict[str, Any]], *, anywhere: bool) -> N
     if not records:
         return
     with interruptible():
-        states = run_loop(gather_or_cancel(map(read_state, records)))
-    for record, state in zip(records, states, strict=True):
+        answers = run_loop(gather_or_cancel(map(read_hosted_row, records)))
+    for record, answer in zip(records, answers, strict=True):
         info = record.read()
         row = rows.setdefault(info.directory, _local_row(info.short_directory))
-        row |= stored_row(state) if state is not None else {"status": "unreachable"}
+        row |= answer
         row |= {"run": info.daemons.run, "hosts": list(info.hosts), "resume": None}
 
 

@@ -157,14 +157,22 @@ def find_own_run(run: str | None, cluster: ClusterOptions) -> SelectedRun | None
     return SelectedRun(name, directory, state) if state is not None else None
 
 
-async def read_state(record: RunRecord) -> RunState | None:
-    """Ask the driver's host for a run's state; return None unless it answers promptly."""
+async def read_hosted_row(record: RunRecord) -> dict[str, object]:
+    """Describe a run over SSH like `stored_row`, with the step that its standby has copied."""
     with contextlib.suppress(ParamserverError, TimeoutError):
         async with SshRun.connect(record) as run, asyncio.timeout(LISTING_TIMEOUT):
             await run.wait_for_driver_host()
-            if await run.failover.report() is not None:
-                return await run.runs.state(run.name)
-    return None
+            report = await run.failover.report()
+            state = await run.runs.state(run.name) if report is not None else None
+            if report is not None and state is not None:
+                row = stored_row(state) | {
+                    "standby": report.standby,
+                    "copied_step": report.safe_step,
+                }
+                if not (state.ended or report.drives):  # the host has rebooted
+                    row["status"] = "interrupted"
+                return row
+    return {"status": "unreachable"}
 
 
 def _only_own_run(cluster: ClusterOptions) -> SelectedRun | None:

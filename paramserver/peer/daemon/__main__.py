@@ -25,7 +25,7 @@ from paramserver.peer.daemon.peers import run_peers
 from paramserver.peer.daemon.service import Daemon
 from paramserver.peer.driver_process import HostedJob, run_hosted_driver
 from paramserver.peer.launch.managers.local import LOOPBACK
-from paramserver.peer.launch.managers.ssh.daemonize import LOCK_FILE
+from paramserver.peer.launch.managers.ssh.daemonize import LOCK_FILE, is_watched
 from paramserver.rpc import (
     ConnectionPool,
     Gateway,
@@ -76,6 +76,7 @@ class DaemonProcess:
             self._run_driver,
             self._run_peers,
             self._route,
+            lambda: is_watched(directory),
             InputCache(user_directory("cache", "inputs"), settings.cache_size),
         )
 

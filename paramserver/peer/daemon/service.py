@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from pathlib import Path
@@ -78,6 +79,7 @@ class Daemon:
         run_peers: Runs this host's peers for a driver, and drains them once the event is set.
             Cancellation kills them. If it returns, it is called again while that driver is reachable.
         route: Returns the address at which this host reaches the driver's host; may raise `NotReady`.
+        has_login: Returns True while a command is logged in to this host for the run.
         cache: The inputs of earlier runs on this host.
 
     Attributes:
@@ -97,6 +99,7 @@ class Daemon:
         run_driver: RunDriver,
         run_peers: Callable[[DriverEndpoint, asyncio.Event], Coroutine[None, None, object]],
         route: Callable[[Appointment], str],
+        has_login: Callable[[], bool],
         cache: InputCache | None = None,
     ) -> None:
         self._host = host
@@ -107,6 +110,8 @@ class Daemon:
         self._run_driver = run_driver
         self._run_peers = run_peers
         self._route = route
+        self._has_login = has_login
+        self._standby_heard_at = -math.inf
         self._now = asyncio.get_running_loop().time
         self._changes = Notifier()
         self._calls = StorageCalls(storage, cluster.recovery_timeout)
@@ -182,10 +187,15 @@ class Daemon:
         finally:
             await cancel_and_wait(*tasks)
 
+    def _is_being_read(self) -> bool:
+        """Return True if a file may still be on its way to a command or a standby that is alive."""
+        has_standby = self._now() - self._standby_heard_at < LINGER + self._cluster.timeout
+        return self._readers.are_busy and (has_standby or self._has_login())
+
     def _should_exit(self) -> bool:
         idle = self._now() - self._needed_at
         runner = self._runner
-        if self._is_dismissed or idle < LINGER or self._readers.are_busy:
+        if self._is_dismissed or idle < LINGER or self._is_being_read():
             return self._is_dismissed
         if self.appointment is None or (runner is not None and self._copy is None):
             return idle > SUBMISSION_TIMEOUT
@@ -412,6 +422,8 @@ class Daemon:
             raise NotReady(f"{self._host} does not drive the run")
         runner.standby.record(poll, self._now())
         runner.standby.update(runner.appointment, self._now())
+        if poll.host == runner.standby.host:
+            self._standby_heard_at = self._now()
 
         def current() -> CurrentDuties:
             is_standby = runner.standby.host == poll.host

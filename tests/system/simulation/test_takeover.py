@@ -75,6 +75,19 @@ def test_a_standby_outlasts_silence_but_not_refusal_and_keeps_its_copy(
     assert standby.copy[0] == 1
 
 
+def test_an_interrupted_download_keeps_no_daemon_alive(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        service.Readers, "are_busy", True
+    )  # as with replies in a slow link's buffers
+    world.loop.run_until_complete(Story(world).submit())
+    world.last_step = 0
+    world.detach()
+    advance(world, 60)
+    assert not any(host.has_daemon for host in world.hosts.values())
+
+
 def test_a_run_fails_if_its_drivers_keep_crashing(world: World) -> None:
     world.loop.run_until_complete(Story(world).submit())
     for _ in range(60):

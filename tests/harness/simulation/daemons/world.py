@@ -164,6 +164,7 @@ class Host:
             partial(self._run_driver, program),
             self._run_peers,
             lambda appointment: appointment.address,
+            lambda: bool(world.commands) and world.is_linked(self.name),
         )
         address, _ = await program.network.listen(
             self.name, 0, lambda one: daemon.handlers[type(one.message)](one), ReceiveBudget()

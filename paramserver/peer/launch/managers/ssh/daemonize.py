@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import IO
 
 LOCK_FILE = "daemon.lock"
+LOGINS_FILE = "logins.lock"
 LOG_FILE = "daemon.log"
 POLL_INTERVAL = 0.1
 _KILLS_AT_LOGOUT = (
@@ -82,13 +83,24 @@ def start_daemon(
 def watch_daemon(directory: Path) -> Iterator[int]:
     """Yield the daemon's port as soon as it listens, and return when it has exited."""
     port = ""
-    with contextlib.suppress(FileNotFoundError), (directory / LOCK_FILE).open() as lock:
+    with (
+        contextlib.suppress(FileNotFoundError),
+        (directory / LOCK_FILE).open() as lock,
+        (directory / LOGINS_FILE).open("a+") as logins,
+    ):
+        fcntl.flock(logins, fcntl.LOCK_SH)
         while not _try_lock(lock, fcntl.LOCK_SH):
             if not port:
                 port = lock.read()
                 if port:
                     yield int(port)
             time.sleep(POLL_INTERVAL)
+
+
+def is_watched(directory: Path) -> bool:
+    """Return True while an agent watches the daemon. An agent exits if its command falls silent."""
+    with (directory / LOGINS_FILE).open("a+") as logins:
+        return not _try_lock(logins, fcntl.LOCK_EX)
 
 
 def _try_lock(file: IO[str], kind: int) -> bool:

@@ -4,7 +4,12 @@ import socket
 import threading
 from pathlib import Path
 
-from paramserver.peer.launch.managers.ssh.daemonize import LOCK_FILE, start_daemon, watch_daemon
+from paramserver.peer.launch.managers.ssh.daemonize import (
+    LOCK_FILE,
+    is_watched,
+    start_daemon,
+    watch_daemon,
+)
 from paramserver.peer.launch.managers.ssh.probes import finds_token
 
 
@@ -17,10 +22,12 @@ def test_a_second_login_finds_the_first_daemon_until_that_has_exited(tmp_path: P
         try:
             assert start_daemon(tmp_path, command, {}, "1", ()) is None
             assert next(watching) == port
+            assert is_watched(tmp_path)
         finally:
             process.kill()
             process.wait()
         assert list(watching) == []
+        assert not is_watched(tmp_path)
 
 
 def test_another_machine_with_the_same_address_is_not_mistaken_for_a_host() -> None:
