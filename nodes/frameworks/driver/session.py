@@ -145,6 +145,9 @@ class ScriptSession(Session[ScriptPlan]):
         files[SCRIPT_INPUT] = json.dumps(document).encode
         if self._checkpoint is not None:
             files |= checkpoint_files(Resume(self._checkpoint).verified().checkpoint)
+            stored = stored_script_config(self._checkpoint)
+            for note in describe_changes(stored, config, local=False):
+                echo(note)
         yield inputs_for_hosts(config, files, DRIVER_MODULE, self.directory)
 
     def _describe(self, config: ScriptConfig, script: Sequence[str]) -> None:
@@ -314,8 +317,9 @@ class ScriptSession(Session[ScriptPlan]):
             stored = stored_script_config(checkpoint)
             resume = load_resume(checkpoint, stored, config)
             local = config.launch.on == "local" and not self._joined
-            for note in describe_changes(stored, config, local=local):
-                echo(note)
+            if self._daemons is None:  # otherwise `inputs` has told the user, who may have detached
+                for note in describe_changes(stored, config, local=local):
+                    echo(note)
             plan = replace(plan, resume=resume)
         plan = self._commit(plan, config.checkpoint)
         counts = [pluralize(description.parameters, "trainable parameter")]
