@@ -105,7 +105,7 @@ def test_a_run_that_crashes_every_driver_fails(tmp_path: Path) -> None:
     assert "killed by signal 9" in str(state.error)
 
 
-def test_no_shard_takes_over_a_run_that_is_being_released(tmp_path: Path) -> None:
+def test_no_shard_takes_over_a_run_that_is_being_deleted(tmp_path: Path) -> None:
     spec, loop = DetachedScenario.generate(0).spec, SimulatedLoop(0)
 
     async def scenario() -> None:
@@ -114,8 +114,9 @@ def test_no_shard_takes_over_a_run_that_is_being_released(tmp_path: Path) -> Non
         await world.cluster.host.running()
         world.cluster.members[0].start()
         await asyncio.sleep(30.0)
-        state = world.stored.submit(part_of(b"submission", 0), ("submitter", 1), 0.0)
-        world.stored.claim(state.tenure + 1, Claim(owner=None))  # the first write of a release
+        state = world.stored.submit(part_of(b"submission", 0), 0.0)
+        world.stored.write_state(state.updated(status="done"))
+        world.stored.claim(state.tenure + 1, Claim(owner=None))  # the first write of a deletion
         world.cluster.members[1].start()  # makes the shards look
         await world.cluster.members[1].running()
         await asyncio.sleep(0.5)
