@@ -12,14 +12,16 @@ from nodes.run import (
     Download,
     RunRecord,
     SshRun,
+    awaits_files,
     choose_driver,
     find_records,
     for_hosts,
     read_marker,
 )
-from paramserver.base import echo
+from paramserver.base import echo, run_loop
 from paramserver.cli import interruptible
-from paramserver.errors import UserError
+from paramserver.errors import DirectoryInUse, UserError
+from paramserver.training import RunDirectory
 
 if TYPE_CHECKING:
     from nodes.cli.train import Foreground
@@ -32,7 +34,12 @@ def open_receiver(record: RunRecord) -> Receiver | None:
         return None
     from nodes.frameworks import FileReceiver  # slow to import
 
-    return FileReceiver(record.project)
+    try:
+        return FileReceiver(record.project, record.read().directory)
+    except FileNotFoundError:
+        if not record.read().is_closed:  # by a command that has just fetched the run
+            raise
+        return None
 
 
 def rejoin(command: Foreground, directory: Path, *, auto: bool, detach: bool) -> bool:
@@ -43,10 +50,16 @@ def rejoin(command: Foreground, directory: Path, *, auto: bool, detach: bool) ->
     """
     marker = read_marker(directory)
     for record in find_records(marker.run) if marker is not None else ():
+        name = record.read().daemons.run
+        if awaits_files(directory, name):
+            record.relocate(directory)
         info = record.read()
         if info.is_closed or info.directory != directory.resolve():
             continue
-        name = info.daemons.run
+        if info.is_submitting:
+            with interruptible():
+                run_loop(_discard_submission(record))
+            continue
         if not auto:
             raise UserError(
                 f"run {name} is still on its hosts: `paramserver runs attach "
@@ -63,6 +76,15 @@ def rejoin(command: Foreground, directory: Path, *, auto: bool, detach: bool) ->
             )
         return True
     return False
+
+
+async def _discard_submission(record: RunRecord) -> None:
+    """Delete what a command has left that was killed before it had handed its run over."""
+    with contextlib.suppress(DirectoryInUse), RunDirectory(record.read().directory, resuming=True):
+        if record.read().is_submitting:
+            async with SshRun.connect(record) as run:
+                echo(f"discarding run {run.name}, which has not reached its hosts")
+                await run.clean_up()
 
 
 def submit_to_hosts(

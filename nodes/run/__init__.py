@@ -48,7 +48,7 @@ if TYPE_CHECKING:
         inputs_for_hosts,
         submit,
     )
-    from nodes.run.detached.marker import MARKER_FILE, final_state, read_marker
+    from nodes.run.detached.marker import MARKER_FILE, awaits_files, final_state, read_marker
     from nodes.run.detached.output import DriverOutput, OutputReader
     from nodes.run.detached.process import drive_on_host, run_driver
     from nodes.run.detached.successor import Successor

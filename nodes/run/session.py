@@ -472,8 +472,8 @@ def _refuse_detached(directory: Path) -> None:
     marker = read_marker(directory)
     if marker is not None and marker.final is None:
         raise UserError(
-            f"{directory} belongs to the detached run {marker.run}: choose another --output, or "
-            "follow that run with `paramserver runs attach`"
+            f"{directory} belongs to the detached run {marker.run}: choose another --output, "
+            f"follow that run with `paramserver runs attach`, or delete {MARKER_FILE} there"
         )
 
 

@@ -23,7 +23,7 @@ from paramserver.cli import (
 from paramserver.client import Operator
 from paramserver.cluster import Records, read_map
 from paramserver.config import MAX_RATE
-from paramserver.errors import InvalidDocument, UserError
+from paramserver.errors import InvalidDocument, ParamserverError, UserError
 from paramserver.training import ClusterRuns, RunState
 
 SETTINGS = "train.batch_size=N, train.learning_rate=RATE or workers.NAME.enabled=true|false"
@@ -69,13 +69,20 @@ def set_value(
     name = selected.name
 
     async def change(operator: Operator) -> int | None:
+        step = None
         if isinstance(value, bool):
             await operator.set_worker_enabled(key.partition(".")[2].rpartition(".")[0], value)
         elif isinstance(value, int):
             await operator.set_batch_size(value)
         else:
-            return await operator.set_learning_rate(value)
-        return None
+            step = await operator.set_learning_rate(value)
+        # A new driver of a run over SSH starts a new cluster, which knows only the last checkpoint.
+        if not isinstance(selected.place, ClusterTarget) and not isinstance(value, bool):
+            try:
+                await operator.checkpoint(echo)
+            except ParamserverError as error:
+                echo(f"warning: a takeover before the next checkpoint undoes this change: {error}")
+        return step
 
     step = selected.operate(change)
     start = "the next step or assignment" if step is None else f"step {step}"

@@ -77,7 +77,7 @@ def download(
     Examples:
         paramserver runs download NAME --join 127.0.0.1:7000
     """
-    selected = resolve_run(run, cluster)
+    selected = resolve_run(run, cluster, output=output)
     name = selected.name
     directory = output or selected.directory
     if isinstance(selected.place, RunState) and directory.resolve() == selected.directory.resolve():
@@ -215,7 +215,7 @@ def attach(
     Examples:
         paramserver runs attach NAME --join 127.0.0.1:7000
     """
-    selected = resolve_run(run, cluster)
+    selected = resolve_run(run, cluster, output=output)
     directory = output or selected.directory
     with foreground(Result(selected.name, ""), json_=json_, progress=progress) as command:
         attached = command.attach(has_submitted=False)

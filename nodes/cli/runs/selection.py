@@ -19,6 +19,7 @@ from nodes.run import (
     OpenRun,
     RunRecord,
     SshRun,
+    awaits_files,
     final_state,
     find_records,
     read_marker,
@@ -132,25 +133,37 @@ def _on_hosts(records: Iterable[RunRecord]) -> list[RunRecord]:
     return [record for record in records if not record.read().is_closed]
 
 
-def _select_record(record: RunRecord) -> SelectedRun:
+def _select_record(record: RunRecord, output: Path | None) -> SelectedRun:
     """Return the run of a record, to be reached on its hosts."""
+    if output is not None:
+        record.relocate(output)
     info = record.read()
+    if info.is_submitting:
+        raise UserError(
+            f"run {info.daemons.run} has not reached its hosts: if its command was killed, repeat it, "
+            "or give the run up with `paramserver runs delete`"
+        )
     opening = SshRun.connect(record, open_receiver(record))
     return SelectedRun(info.daemons.run, info.short_directory, opening)
 
 
-def find_own_run(run: str | None, cluster: ClusterOptions) -> SelectedRun | None:
+def find_own_run(
+    run: str | None, cluster: ClusterOptions, output: Path | None
+) -> SelectedRun | None:
     """Return the detached run that RUN selects without any cluster, if there is one."""
     if cluster.join or cluster.zookeeper or cluster.config:
         return None
     if run is None:
-        return _only_own_run(cluster)
+        return _only_own_run(cluster, output)
     name, directory = parse_run(run)
     state = final_state(directory, name)
     record = find_record(run)
-    if record is not None and (run == name or state is None):
-        if not record.read().is_closed:
-            return _select_record(record)
+    if record is not None:
+        if awaits_files(directory, name):
+            record.relocate(directory)
+        is_meant = run == name or state is None or record.read().directory == directory.resolve()
+        if is_meant and not record.read().is_closed:
+            return _select_record(record, output)
         if run == name:
             directory = record.read().short_directory
             state = final_state(directory, name)
@@ -175,7 +188,7 @@ async def read_hosted_row(record: RunRecord) -> dict[str, object]:
     return {"status": "unreachable"}
 
 
-def _only_own_run(cluster: ClusterOptions) -> SelectedRun | None:
+def _only_own_run(cluster: ClusterOptions, output: Path | None) -> SelectedRun | None:
     records = _on_hosts(find_records())
     if not records or cluster.load().cluster.zookeeper.address is not None:
         return None
@@ -186,10 +199,12 @@ def _only_own_run(cluster: ClusterOptions) -> SelectedRun | None:
             names.append(local)
     if len(names) > 1:
         raise UserError(f"several runs can be meant; name one of them: {', '.join(names):.400}")
-    return _select_record(records[0])
+    return _select_record(records[0], output)
 
 
-def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = False) -> SelectedRun:
+def resolve_run(
+    run: str | None, cluster: ClusterOptions, *, training: bool = False, output: Path | None = None
+) -> SelectedRun:
     """Return the run that the argument RUN and the cluster options select.
 
     Without cluster options, the run must be in progress on this machine, or be known to `find_own_run`.
@@ -199,12 +214,13 @@ def resolve_run(run: str | None, cluster: ClusterOptions, *, training: bool = Fa
             ended. If all runs have ended, the cluster must have exactly one run.
         cluster: The cluster options.
         training: True if the command acts on training, so that only a run in progress can be selected.
+        output: The option ``--output``. A run over SSH that has lost its directory adopts that one.
 
     Raises:
         UserError: ``run`` is invalid, or it is omitted and there is not exactly one candidate.
         NotReady: The cluster is unreachable, or has no matching run in progress.
     """
-    if (own := find_own_run(run, cluster)) is not None:
+    if (own := find_own_run(run, cluster, output)) is not None:
         return own
     name, directory = parse_run(run) if run is not None else (None, None)
     target = resolve_cluster(cluster, name)

@@ -48,7 +48,7 @@ class DriverProject:
         if private is not None:
             from nodes.frameworks.project.receiver import expect_files  # slow to import
 
-            expect_files(private, self.snapshot.manifest, output, returned, started_ns)
+            expect_files(private, self.snapshot.manifest, returned, started_ns)
         if config.works_in_place:
             return
         manifest = self.snapshot.manifest

@@ -144,9 +144,23 @@ class Destination:
             self._notes.clear()
 
     def report(self) -> None:
-        """Tell the user which files in the project are from the run."""
-        if labels := sorted(map(self._manifest.label, self.written)):
-            echo(f"returned by the main worker: {join_first(labels, 5)}")
+        """Tell the user which files in the project are from the run, and which only seem to be."""
+        label = self._manifest.label
+        own = self.written.keys() - self.diverted - self.displaced()
+        if own:
+            echo(f"returned by the main worker: {join_first(sorted(map(label, own)), 5)}")
+        others = [p for p in self.diverted if os.path.lexists(p) and self._objection(p) is None]
+        if others:
+            echo(
+                f"warning: {join_first(sorted(map(label, others)), 5)}: this run's version is not in "
+                f"the project, but in {label(str(self._output / DIVERTED))}"
+            )
+
+    def displaced(self) -> set[str]:
+        """Return the returned files that the user or another run has since deleted or changed."""
+        in_project = self.written.keys() - self.diverted
+        changed = {p for p in in_project if not os.path.lexists(p) or self._was_changed(p)}
+        return changed | {p for p in self.diverted if not self._aside(DIVERTED, p).exists()}
 
     def _write(self, path: str, version: FileVersion, store: BlobStore) -> None:
         original = self._manifest.files.get(path)
@@ -165,6 +179,7 @@ class Destination:
                 objection = error.strerror or str(error)
             else:
                 self.written[path] = Stamp.of(os.lstat(path))
+                self._delete_diverted(path)
                 return
         self._update(str(self._aside(DIVERTED, path)), version, store, lambda: None)
         if path not in self.diverted:
@@ -233,14 +248,18 @@ class Destination:
         is_own = path in self.written and path not in self._originals
         if not is_own and (path in self._manifest.files or path in self.written):
             self._notes.setdefault("deleted by the script, but kept here", []).append(path)
-        if path in self.diverted:
-            self._aside(DIVERTED, path).unlink(missing_ok=True)
+        self._delete_diverted(path)
         with contextlib.suppress(OSError):
             if is_own and not (self._objection(path) or self._was_changed(path)):
                 os.unlink(path)
                 del self.written[path]
                 while (path := os.path.dirname(path)) not in self._directories:
                     os.rmdir(path)
+
+    def _delete_diverted(self, path: str) -> None:
+        if path in self.diverted:
+            self._aside(DIVERTED, path).unlink(missing_ok=True)
+            self.diverted.remove(path)
 
     def _aside(self, folder: str, path: str) -> Path:
         """Return a file's place in a folder of the run's directory, where git sees no repository."""

@@ -221,7 +221,8 @@ class Outputs:
         before = self._logs.get(path, Log())
         was_open = before.inode is not None
         version: FileVersion | None
-        if was_open and before.inherited.size:
+        # A file that was never seen open may be a table that was written anew, unless it is a .log.
+        if before.inherited.size and (was_open or path.endswith(".log")):
             self._logs[path] = before.read(local, self._store, is_open=False)
             version = self._logs[path].version
         elif _is_truncated_archive(local):

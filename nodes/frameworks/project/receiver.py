@@ -33,7 +33,7 @@ from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.project.stored import LISTING
 from nodes.run import Cache
 from paramserver.base import gather_or_cancel, write_atomic
-from paramserver.errors import BlobUnavailable, StorageFailed
+from paramserver.errors import BlobUnavailable, StorageFailed, UserError
 from paramserver.training import MAX_REQUESTS, RETURNED_PREFIX
 from paramserver.training.detached.messages import Part
 
@@ -48,7 +48,7 @@ class _State(Document):
     """What a receiver keeps between commands.
 
     Attributes:
-        output: The run's directory.
+        root: The project's directory.
         started_ns: The time of day at which the snapshot was taken.
         written: The files in the project that are the run's own.
         diverted: The files that are in the run's directory instead.
@@ -56,7 +56,7 @@ class _State(Document):
         pending: The changes that were begun since then.
     """
 
-    output: str
+    root: str
     started_ns: int
     written: dict[str, Stamp]
     diverted: list[str] = []  # noqa: RUF012
@@ -65,15 +65,11 @@ class _State(Document):
 
 
 def expect_files(
-    private: Path,
-    manifest: ProjectManifest,
-    output: Path,
-    returned: Mapping[str, Stamp],
-    started_ns: int,
+    private: Path, manifest: ProjectManifest, returned: Mapping[str, Stamp], started_ns: int
 ) -> None:
     """Prepare ``private`` for a `FileReceiver`. The other arguments are those of `Destination`."""
     private.mkdir(mode=0o700, parents=True, exist_ok=True)
-    state = _State(output=str(output.resolve()), started_ns=started_ns, written=dict(returned))
+    state = _State(root=manifest.root, started_ns=started_ns, written=dict(returned))
     write_atomic(private / MANIFEST_FILE, manifest.encode())
     write_atomic(private / STATE_FILE, state.encode())
 
@@ -83,10 +79,13 @@ class FileReceiver:
 
     Args:
         private: The directory that `expect_files` has prepared.
+        output: The run's directory.
     """
 
-    def __init__(self, private: Path) -> None:
+    def __init__(self, private: Path, output: Path) -> None:
         self._private = private
+        self._output = output
+        self._root = _State.decode((private / STATE_FILE).read_bytes()).root
         self._store = BlobStore(
             private / BLOBS_FOLDER
         )  # with the downloaded parts, and their blobs
@@ -95,6 +94,14 @@ class FileReceiver:
         self._state: _State
         self._destination: Destination
 
+    def require_project(self) -> None:
+        """Raise `UserError` if the project is gone. Nobody would look at its old place."""
+        if not os.path.isdir(self._root):
+            raise UserError(
+                f"the script's files belong in {self._root}, which is gone: move it back or create "
+                "it, and attach again"
+            )
+
     async def receive(self, files: Mapping[str, Sequence[Part]], read: ReadPart) -> None:
         """Bring the project up to date with the run's stored ``files``, whose parts ``read`` fetches.
 
@@ -102,7 +109,9 @@ class FileReceiver:
             BlobUnavailable: A part has been replaced. Those that have arrived are kept for a retry.
             BadMessage: The list of files is invalid.
             StorageFailed: A file cannot be written.
+            UserError: See `require_project`.
         """
+        self.require_project()
         listing = files.get(LISTING, ())
         if listing == self._listing:
             return
@@ -116,8 +125,9 @@ class FileReceiver:
         self._listing = listing
 
     def finish(self) -> None:
-        """Tell the user which files are from the run, and delete the downloaded parts. This blocks."""
+        """Restore and report the run's files, because all other copies are now deleted. This blocks."""
         if self._listing is not None:
+            self._destination.apply(self._displaced(self._state), self._store)
             self._destination.report()
         self._listing = None
         shutil.rmtree(self._store.directory, ignore_errors=True)
@@ -132,11 +142,14 @@ class FileReceiver:
             with contextlib.suppress(OSError, BlobUnavailable):
                 if version is not None and self._was_written(path, version, state.started_ns):
                     written[path] = Stamp.of(os.lstat(path))
-        self._destination = Destination(
-            self._manifest, Path(state.output), written, state.started_ns
-        )
+        self._destination = Destination(self._manifest, self._output, written, state.started_ns)
         self._destination.diverted.update(state.diverted)
-        self._state = state
+        self._state = state.model_copy(update={"pending": self._displaced(state) | state.pending})
+
+    def _displaced(self, state: _State) -> dict[str, FileVersion | None]:
+        """Return the versions that were applied, and are no longer where they were written."""
+        paths = sorted(self._destination.displaced())
+        return {path: state.applied[path] for path in paths if state.applied.get(path) is not None}
 
     def _was_written(self, path: str, version: FileVersion, started_ns: int) -> bool:
         """Return True if a file has got this version during the run, or the start of it."""

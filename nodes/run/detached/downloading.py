@@ -26,7 +26,7 @@ from paramserver.checkpoint import (
     is_ahead,
     newest_manifest,
 )
-from paramserver.errors import DirectoryInUse, ParamserverError, UserError
+from paramserver.errors import DirectoryInUse, NotReady, ParamserverError, UserError
 from paramserver.monitor import Tracker
 from paramserver.training import (
     EVENTS_FILE,
@@ -102,8 +102,15 @@ class Download:
             self._marker = self._read_marker()
         return self._lock is not None
 
+    def check_lock(self) -> None:
+        """Raise `NotReady` if the locked directory is gone, and with it the files copied so far."""
+        if self._lock is not None and not self._lock.is_held:
+            self._lock.keep()  # the path may belong to another run now
+            raise NotReady(f"{self.directory} was moved or deleted")
+
     def begin(self, state: RunState) -> None:
         """Prepare to copy a state; raise `UserError` if that would lose an earlier run's progress."""
+        self.check_lock()
         marker = self._marker
         if marker.submitted != state.submitted:
             local = newest_manifest(self.directory)
@@ -219,6 +226,7 @@ class Download:
             stored_result: The content of its result file, which is empty if no driver wrote one.
             reason: Why this command has stopped the run, if it has.
         """
+        self.check_lock()
         state = view.state
         marker = self._marker
         result = _localize(state, stored_result, self.directory, marker.resume_options)

@@ -16,6 +16,9 @@ from paramserver.training.detached.messages import Part
 class Receiver(Protocol):
     """Writes the files that a script has returned into the user's project."""
 
+    def require_project(self) -> None:
+        """Raise `UserError` if the project has been moved or deleted."""
+
     async def receive(
         self,
         files: Mapping[str, Sequence[Part]],

@@ -63,3 +63,9 @@ def final_state(directory: Path, run: str) -> RunState | None:
     """Return the state in which ``run`` has ended, if ``directory`` has its complete download."""
     marker = read_marker(directory)
     return marker.final if marker is not None and marker.run == run else None
+
+
+def awaits_files(directory: Path, run: str) -> bool:
+    """Return True if ``directory`` is a copy of ``run`` that is not complete."""
+    marker = read_marker(directory)
+    return marker is not None and marker.run == run and marker.final is None

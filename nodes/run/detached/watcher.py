@@ -9,6 +9,7 @@ simply catch up again.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -25,8 +26,16 @@ from paramserver.errors import (
     DirectoryInUse,
     NotReady,
     ParamserverError,
+    UserError,
 )
-from paramserver.training import RESULT_FILE, Result, RunState, RunUnreachable, RunView
+from paramserver.training import (
+    RESULT_FILE,
+    RETURNED_PREFIX,
+    Result,
+    RunState,
+    RunUnreachable,
+    RunView,
+)
 
 POLL_INTERVAL = 0.4
 CHECK_INTERVAL = 0.05
@@ -74,6 +83,7 @@ class Watcher:
         self._follow = follow
         self._directory = download.directory if download is not None else run.directory
         self._is_home = self._directory.resolve() == run.directory.resolve()
+        self._receiver = run.receiver if self._is_home and self._download is not None else None
         self._holds_lock = False
         self._view: RunView | None = None
         self._reason: str | None = None
@@ -115,7 +125,9 @@ class Watcher:
     async def _wait(self) -> RunView | RunState:
         """Return the view that all tasks have reached, or the state that another command has copied."""
         earlier = final_state(self._directory, self._run.name)  # it may have been submitted again
-        self._start(self._poll())
+        if self._receiver is not None:
+            self._receiver.require_project()  # first, because the lock creates its parents
+        polling = self._start(self._poll())
         if self._output is not None:
             self._keep_up(self._output.show)
         if self._lock is not None and not self._lock.try_lock() and self._download is not None:
@@ -134,6 +146,12 @@ class Watcher:
                         return final
                     if is_locked:
                         self._use_lock()
+                if self._lock is not None:
+                    self._lock.check_lock()
+                if earlier is not None and self._view is None and polling.done():
+                    with contextlib.suppress(UserError):  # another command has just deleted it
+                        polling.result()
+                    return earlier
                 for task in self._tasks:
                     if task.done():
                         task.result()
@@ -153,8 +171,9 @@ class Watcher:
             return all(reached == view.state for reached in self._reached.values())
         return None not in self._reached.values()
 
-    def _start(self, work: Coroutine[None, None, None]) -> None:
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         self._tasks.append(asyncio.create_task(work))
+        return self._tasks[-1]
 
     def _use_lock(self) -> None:
         self._holds_lock = True
@@ -170,12 +189,12 @@ class Watcher:
 
         for method in (download.copy_logs, download.copy_models, download.copy_checkpoint):
             self._keep_up(partial(copy, method))
-        self._keep_up(self._receive)
+        self._keep_up(partial(copy, self._receive))
 
     async def _receive(self, view: RunView) -> None:
         run = self._run
-        if run.receiver is not None and self._is_home:
-            await run.receiver.receive(view.files, partial(run.runs.read_part, run.name))
+        if self._receiver is not None:
+            await self._receiver.receive(view.files, partial(run.runs.read_part, run.name))
         self._stored_result = await view.read(RESULT_FILE)
 
     def _keep_up(self, catch_up: CatchUp) -> None:
@@ -245,11 +264,16 @@ class Watcher:
         run = self._run
         if self._damage is not None:
             raise self._damage
+        if not self._is_home and any(name.startswith(RETURNED_PREFIX) for name in view.files):
+            echo(
+                f"warning: the script's files are not in {self._directory}: only a command without "
+                "--output brings them into the project"
+            )
         if self._download is None or not view.state.ended:
             return
         self.is_stopping = True
-        if run.receiver is not None and self._is_home:
-            await asyncio.to_thread(run.receiver.finish)
+        if self._receiver is not None:
+            await asyncio.to_thread(self._receiver.finish)
         self.result = self._download.finish(view, self._stored_result, self._reason)
         try:
             if self._download.is_discarded:

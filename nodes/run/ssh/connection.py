@@ -248,7 +248,7 @@ class SshRun:
     async def delete(self) -> None:
         """Delete the run from its hosts; raise `UserError` if it has not ended."""
         info = self.record.read()
-        if not info.is_closed and info.appointment is not None:
+        if not (info.is_closed or info.is_submitting) and info.appointment is not None:
             state = await self.runs.state(self.name)
             if state is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from nodes.run.detached.marker import MARKER_FILE, awaits_files, read_marker
 from paramserver.base import StoredFormat, echo, write_atomic
 from paramserver.checkpoint import sync_folder
 from paramserver.config import SshConfig
@@ -42,6 +43,7 @@ class SshRunInfo(BaseModel):
         hosts: The hosts that the run should have.
         removed: The hosts that the user has removed, and that may still have files of the run.
         appointment: The latest decision about the driver's host.
+        is_submitting: True until the driver's host has accepted the run.
         is_closed: True once the run was downloaded or deleted. The record then only leads from its name
             to its directory, and ``hosts`` are those that could not delete their files yet.
     """
@@ -55,6 +57,7 @@ class SshRunInfo(BaseModel):
     hosts: dict[str, SurveyedHost]
     removed: dict[str, SurveyedHost] = {}
     appointment: Appointment | None = None
+    is_submitting: bool = False
     is_closed: bool = False
 
     @property
@@ -127,9 +130,22 @@ class RunRecord:
             yield info
             self.write(info)
 
+    def relocate(self, directory: Path) -> None:
+        """Make ``directory`` the run's directory if the recorded one was moved, deleted or reused."""
+        info = self.read()
+        marker = read_marker(info.directory)
+        is_lost = marker is None or marker.run != info.daemons.run
+        submissions = [record.read() for record in find_records(info.daemons.run)]
+        taken = {one.directory for one in submissions if not one.is_closed}
+        if is_lost and not info.is_closed and directory.resolve() not in taken:
+            with self.editing() as edited:
+                edited.directory = directory.resolve()
+
     def close(self, remaining: Mapping[str, SurveyedHost]) -> None:
         """Record that only the ``remaining`` hosts may have files left, and forget the variables."""
         with self.editing() as info:
+            if not info.is_closed and awaits_files(info.directory, info.daemons.run):
+                (info.directory / MARKER_FILE).unlink()  # which would keep every new run out
             info.is_closed = True
             info.hosts = dict(remaining)
             info.removed = {}

@@ -167,6 +167,7 @@ def _describe(
         module=module,
         status_port=settings.status.port,
         hosts={host.name: host for host in survey.hosts},
+        is_submitting=True,
     )
 
 
@@ -186,3 +187,5 @@ async def _hand_over(run: SshRun, driver: str, inputs: RunInputs, *, with_localh
         await asyncio.sleep(POLL_INTERVAL)  # in which ssh may say why
         raise NotReady(f"cannot start the driver on {driver}: {login.error or error}") from None
     await submit(run.runs, run.name, inputs)
+    with run.record.editing() as info:
+        info.is_submitting = False

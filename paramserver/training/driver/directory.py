@@ -116,6 +116,15 @@ class RunDirectory:
         """Keep the directory and its files when the context exits."""
         self._kept = True
 
+    @property
+    def is_held(self) -> bool:
+        """True if this process has the lock, and the directory was not moved or deleted since."""
+        try:
+            current = (self.path / LOCK_FILE).stat()
+        except FileNotFoundError:
+            return False
+        return self._lock is not None and os.path.samestat(os.fstat(self._lock), current)
+
     def _acquire(self) -> None:
         lock_file = self.path / LOCK_FILE
         while True:

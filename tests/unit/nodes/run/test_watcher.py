@@ -233,3 +233,34 @@ async def test_a_mistake_before_the_start_leaves_nothing_behind(hosts: Hosts) ->
         await Watcher(hosts.run, None, download).watch()
     assert not hosts.home.exists()
     hosts.run.delete.assert_awaited_once()
+
+
+async def test_a_directory_that_was_replaced_gets_no_files(hosts: Hosts) -> None:
+    hosts.append("driver-2.log", "one\n")
+    watching = asyncio.create_task(hosts.watch())
+    await until((hosts.home / "driver-2.log").exists)
+    shutil.rmtree(hosts.home)
+    hosts.end()
+    with RunDirectory(hosts.home):
+        with pytest.raises(NotReady, match="moved or deleted"):
+            await watching
+        assert not list(hosts.home.glob("[!.]*"))
+    hosts.run.on_downloaded.assert_not_called()
+
+
+async def test_a_command_that_starts_as_another_finishes_has_the_result(hosts: Hosts) -> None:
+    hosts.run.on_downloaded.side_effect = hosts.stored.delete
+    hosts.end()
+    assert await hosts.watch() == await hosts.watch()
+
+
+async def test_a_copy_elsewhere_says_that_it_lacks_the_scripts_files(
+    hosts: Hosts, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hosts.run.receiver = mock.Mock()
+    hosts.writer.replace_returned({"returned/listing": lambda: b"best.pt"})
+    hosts.home = hosts.root / "copy"
+    hosts.end()
+    await hosts.watch()
+    assert "warning: the script's files" in capsys.readouterr().err
+    hosts.run.on_downloaded.assert_not_called()

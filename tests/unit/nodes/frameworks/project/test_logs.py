@@ -108,3 +108,14 @@ async def test_a_log_that_is_truncated_or_rotated_begins_again(project: Path) ->
             log.write(line)
             await sweep(outputs)
             assert read(project) == read(there)
+
+
+async def test_a_successor_that_ends_between_two_sweeps_keeps_the_log(project: Path) -> None:
+    outputs, there = await Run(project).main_worker("a")
+    with (there / "train.log").open("w", buffering=1) as log:
+        log.write("night\n")
+        await sweep(outputs)
+    outputs, there = await Run(project).main_worker("b")
+    write(there, {"train.log": "last step\n"})
+    await sweep(outputs)
+    assert read(project) == {"train.log": "night\nlast step\n"}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +22,7 @@ from nodes.frameworks.settings import ScriptConfig, load_script_config
 from nodes.run import StoredInputs, inputs_for_hosts, private_cache, submit
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig, parse_strict
+from paramserver.errors import UserError
 from paramserver.training import (
     Claim,
     InputCache,
@@ -83,14 +86,16 @@ class Host:
         }
         self.project.apply(versions, self.blobs)
 
-    async def attach(self) -> None:
+    async def attach(self) -> FileReceiver:
         async def read(part: Part) -> bytes:
             self.sent.append(part.size)
             return self.stored.read_part(part)
 
         self.sent.clear()
         files = self.stored.read_index(self.writer.state)
-        await FileReceiver(self.root / "private").receive(files, read)
+        receiver = FileReceiver(self.root / "private", Path("out"))
+        await receiver.receive(files, read)
+        return receiver
 
 
 def write(files: dict[str, bytes]) -> None:
@@ -98,8 +103,8 @@ def write(files: dict[str, bytes]) -> None:
         Path(name).write_bytes(content)
 
 
-def at_home() -> dict[str, bytes]:
-    return {path.name: path.read_bytes() for path in Path().iterdir() if path.is_file()}
+def at_home(folder: str = ".") -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in Path(folder).iterdir() if path.is_file()}
 
 
 @pytest.fixture
@@ -188,3 +193,39 @@ def test_a_host_gets_only_the_counts_that_were_set_and_no_local_key(counts: dict
     given = config.cluster.model_fields_set & {"peers", "workers", "shards", "port", "secret_file"}
     assert {f"cluster.{key}" for key in given} == counts.keys()
     assert config.status.token_file is None
+
+
+@pytest.mark.parametrize("stays_attached", [False, True])
+async def test_every_file_is_at_home_before_the_hosts_delete_it(
+    host: Host, stays_attached: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await host.submit()
+    host.start_driver()
+    host.write({"best.pt": b"1", "last.pt": b"2", "made.py": b"3"})
+    receiver = await host.attach()
+    write({"best.pt": b"of another run"})
+    os.unlink("last.pt")
+    shutil.rmtree("out")
+    if not stays_attached:
+        shutil.rmtree(host.root / "private/blobs")
+        receiver = await host.attach()
+    capsys.readouterr()
+    receiver.finish()
+    assert (at_home()["best.pt"], at_home().get("last.pt")) == (b"of another run", b"2")
+    assert at_home("out/diverted") == {"best.pt": b"1", "made.py": b"3"}
+    report = capsys.readouterr().err
+    assert "returned by the main worker: last.pt\n" in report
+    assert "warning: best.pt: " in report
+
+
+async def test_a_moved_project_is_not_created_again(host: Host) -> None:
+    await host.submit()
+    host.start_driver()
+    host.write({"best.pt": b"1"})
+    project = Path.cwd()
+    moved = project.rename(host.root / "moved")
+    with pytest.raises(UserError, match="move it back"):
+        await host.attach()
+    moved.rename(project)
+    await host.attach()
+    assert at_home()["best.pt"] == b"1"

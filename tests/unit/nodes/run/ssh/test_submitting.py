@@ -11,10 +11,13 @@ from nodes.run import RunRecord, RunSettings, choose_driver, find_records
 from nodes.run.detached.marker import Marker
 from nodes.run.hosts import Survey
 from nodes.run.ssh.record import SshRunInfo
+from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig, SshConfig
 from paramserver.errors import NotReady, UserError
 from paramserver.peer import DaemonSettings, Packages, SurveyedHost
+from paramserver.training import RunDirectory, StoredRun
 from tests.harness.command import run_in_process
+from tests.unit.paramserver.training.test_stored_run import SUBMISSION
 
 HOSTS = {
     "localhost": SurveyedHost("localhost", is_ready=True),
@@ -127,3 +130,57 @@ def test_a_run_on_its_hosts_is_not_resumed_a_second_time() -> None:
     done = run_in_process("paramserver", "train", "--resume", "out")
     assert done.returncode == 2
     assert "runs attach out" in done.stderr
+
+
+@pytest.fixture
+def followed(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
+    """Replace the watcher, and list the run's directory and the copy's for each that is created."""
+    directories = []
+
+    def watcher(run: Any, _: object, download: Any) -> None:
+        directories.append((str(run.directory), str(download.directory)))
+        raise NotReady("followed")
+
+    monkeypatch.setattr("nodes.cli.attached.Watcher", watcher)
+    return directories
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["runs attach new", "runs attach mine --output new", "train iris --output new --resume auto"],
+)
+def test_a_run_follows_its_directory(command: str, followed: list[tuple[str, str]]) -> None:
+    submit("out")
+    run_in_process("paramserver", "runs", "attach", "mine", "--output", "copy")
+    Path("out").rename("new")
+    run_in_process("paramserver", *command.split())
+    assert followed == [("out", "copy"), ("new", "new")]
+
+
+def test_a_command_that_was_killed_after_its_download_is_completed(
+    followed: list[tuple[str, str]],
+) -> None:
+    submit("out")
+    state = StoredRun(LocalDirectory(Path()), "mine").submit(SUBMISSION, 1.0)
+    Marker(run="mine", final=state.updated(status="done")).write(Path("out"))
+    run_in_process("paramserver", "runs", "attach", "out")
+    assert followed == [("out", "out")]
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+def test_a_run_that_is_given_up_frees_its_directory(was_killed: bool) -> None:
+    record = submit("out")
+    with record.editing() as info:
+        info.hosts = {}
+        if was_killed:
+            info.is_submitting = True
+    if was_killed:
+        assert "repeat it" in run_in_process("paramserver", "runs", "attach", "out").stderr
+        with RunDirectory(Path("out")):  # as if that command were still at work
+            run_in_process("paramserver", "run", "--output", "out", "absent.py")
+        assert not record.read().is_closed
+    else:
+        run_in_process("paramserver", "runs", "delete", "mine", "--yes")
+    done = run_in_process("paramserver", "run", "--output", "out", "absent.py")
+    assert "absent.py" in done.stderr
+    assert record.read().is_closed
