@@ -19,7 +19,6 @@ from tests.harness.managers.contract import (
     START_TIMEOUT,
     checksum,
     has_trained,
-    local_checksum,
 )
 from tests.harness.managers.machine import Machine
 from tests.harness.managers.sandbox import wait_for
@@ -119,14 +118,16 @@ def test_table_outlives_the_laptop() -> None:
         profile = f"export PYTHONPATH={THROTTLE_PATH} HOLD_FILE=~/test/hold HOLD_AFTER=30"
         for host in lab.hosts:
             host.write({".bashrc": profile})
-        command = lab.laptop.start("train", "mine.csv", *CSV[1:], *COMMON, *lab.on_ssh())
+        train = ("train", "mine.csv", *CSV[1:], *COMMON)
+        lab.laptop.run(*train, "--peers", "1", "--output", "local")
+        command = lab.laptop.start(*train, *lab.on_ssh())
         name = run_name(command)
         command.wait_until(lambda: has_trained(command.stderr), START_TIMEOUT)
         command = return_after_the_end(lab, name)
         code, result = command.finish(START_TIMEOUT)
         assert (code, result["status"], result["restarts"]) == (0, "done", 0), command.stderr
         output = lab.laptop.project / "runs" / name
-        assert checksum(output) == local_checksum(CSV)
+        assert checksum(output) == checksum(lab.laptop.project / "local")
         events = read_lines(output / "events.jsonl")
         epochs = [event["epoch"] for event in events if event["kind"] == "epoch"]
         assert len(epochs) == len(set(epochs)) == result["epochs"]
