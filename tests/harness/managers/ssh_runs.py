@@ -148,9 +148,11 @@ class Lab:
         return ["--on", "ssh", "--hosts", hosts, "--set", f"launch.ssh.python={sys.executable}"]
 
     def start(self, *options: str, hosts: str = "") -> Running:
-        """Run the script, with ``out`` as the run's directory."""
+        """Start the script with ``out`` as the run's directory, and wait for the first line."""
         arguments = [*self.on_ssh(hosts), *OPTIONS, "--output", "out", *options]
-        return self.laptop.start("run", *arguments, "train.py")
+        command = self.laptop.start("run", *arguments, "train.py")
+        command.wait_until(lambda: bool(command.stderr), START_TIMEOUT)
+        return command
 
     def detach(self, *options: str, hosts: str = "") -> str:
         """Run the script with ``--detach``, and return the run's name."""
