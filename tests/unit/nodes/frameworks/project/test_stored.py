@@ -14,12 +14,20 @@ from unittest import mock
 import pytest
 
 from nodes.frameworks.driver.session import ScriptSession
+from nodes.frameworks.driver.successor import ScriptSuccessor
 from nodes.frameworks.project.destination import Destination, returned_earlier
 from nodes.frameworks.project.receiver import FileReceiver
 from nodes.frameworks.project.store import BlobStore
 from nodes.frameworks.project.stored import StoredProject
 from nodes.frameworks.settings import ScriptConfig, load_script_config
-from nodes.run import StoredInputs, inputs_for_hosts, private_cache, submit
+from nodes.run import (
+    LaunchedPeers,
+    StoredInputs,
+    inputs_for_hosts,
+    plan_peers,
+    private_cache,
+    submit,
+)
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config import ClusterConfig, parse_strict
 from paramserver.errors import UserError
@@ -229,3 +237,17 @@ async def test_a_moved_project_is_not_created_again(host: Host) -> None:
     moved.rename(project)
     await host.attach()
     assert at_home()["best.pt"] == b"1"
+
+
+async def test_a_successor_with_fewer_workers_keeps_the_first_microbatches(host: Host) -> None:
+    def spec(workers: int, microbatches: int | None, **_: object) -> object:
+        return SimpleNamespace(microbatches=microbatches or workers, elastic_microbatches=True)
+
+    await host.submit()
+    for workers in (3, 2):
+        host.start_driver()
+        config = load_script_config([], {**SSH, "cluster.peers": workers})
+        launch = mock.Mock(peers=plan_peers(config, "run", Path()))
+        peers = LaunchedPeers(config.cluster, launch, mock.Mock(), mock.Mock())
+        plan: Any = SimpleNamespace(spec=spec)
+        assert (await ScriptSuccessor(host.writer)._launched_spec(peers, plan)).microbatches == 3
