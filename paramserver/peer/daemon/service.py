@@ -115,7 +115,7 @@ class Daemon:
         self._now = asyncio.get_running_loop().time
         self._changes = Notifier()
         self._calls = StorageCalls(storage, cluster.recovery_timeout)
-        self._replica = Replica(storage, run, scratch)
+        self._replica = Replica(storage, run, scratch, cache)
         self._readers = Readers(
             storage, self._replica, cluster.recovery_timeout, self._on_change, cache
         )

@@ -44,7 +44,7 @@ class InputCache:
                 missing.append(part)
         return missing
 
-    def add(self, run: StoredRun, part: Part, content: bytes) -> None:
+    def add(self, run: StoredRun, part: Part, content: bytes | bytearray) -> None:
         """Store an input of ``run``, and keep it here too if that is possible."""
         with contextlib.suppress(OSError):
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -27,6 +27,7 @@ from paramserver.base import SerialExecutor, gather_or_cancel
 from paramserver.checkpoint import Directory, Manifest, View, decode_manifest, digest_of
 from paramserver.errors import BadCheckpoint, BlobUnavailable, StorageFailed
 from paramserver.training.detached.client import StoredRuns
+from paramserver.training.detached.input_cache import InputCache
 from paramserver.training.detached.messages import Part
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
@@ -131,14 +132,18 @@ class Replica:
         storage: The host's storage.
         run: The run's name.
         scratch: A folder for the file that is being downloaded, best on the storage's file system.
+        cache: The inputs of earlier runs on this host, which need not be downloaded again.
 
     Attributes:
         stored: The run in that storage.
     """
 
-    def __init__(self, storage: Directory, run: str, scratch: Path) -> None:
+    def __init__(
+        self, storage: Directory, run: str, scratch: Path, cache: InputCache | None = None
+    ) -> None:
         self.stored = StoredRun(storage, run)
         self._storage = storage
+        self._cache = cache
         self._download = scratch / "download"
         self._thread = SerialExecutor("replica")
         self._present: set[str] = set()
@@ -177,6 +182,8 @@ class Replica:
         await self.call(self._storage.delete, sorted(self._uncommitted - needed))
         self._uncommitted &= needed
         await self._fetch(source, parts)
+        if self._cache is not None and stored.part_key(state.submission) in self._uncommitted:
+            await self.call(self._cache.trim)
         if manifest is not None:
             await self._fetch_checkpoint(source, manifest)
         self._uncommitted.clear()
@@ -189,10 +196,19 @@ class Replica:
         async def fetch() -> None:
             for part in pending:
                 if self._is_new(self.stored.part_key(part)):
-                    content = await source.read_part(self.stored.name, part)
-                    await self.call(self.stored.write_part, part, content)
+                    await self._fetch_part(source, part)
 
         await gather_or_cancel(fetch() for _ in range(MAX_REQUESTS))
+
+    async def _fetch_part(self, source: StoredRuns, part: Part) -> None:
+        stored = self.stored
+        is_input = part.tenure == 0
+        if self._cache is None or not is_input:
+            await self.call(stored.write_part, part, await source.read_part(stored.name, part))
+        elif await self.call(self._cache.adopt, stored, [part]):
+            await self.call(
+                self._cache.add, stored, part, await source.read_part(stored.name, part)
+            )
 
     async def _fetch_checkpoint(self, source: StoredRuns, manifest: Manifest) -> None:
         folders = manifest.folders

@@ -433,7 +433,7 @@ class StoredRun:
             return self._key("inputs", part.digest)
         return self._key("outputs", f"{part.tenure}-{part.digest}")
 
-    def write_part(self, part: Part, content: bytes) -> None:
+    def write_part(self, part: Part, content: bytes | bytearray) -> None:
         """Store one piece of a run's file, so that `read_part` can return it."""
         self._storage.write(self.part_key(part), content)
 

@@ -8,6 +8,7 @@ import itertools
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 from paramserver.base import cancel_and_wait, gather_or_cancel
 from paramserver.checkpoint import attempt_and_step, decode_manifest
@@ -195,7 +196,7 @@ class Host:
         training = asyncio.create_task(trainer.driver.run(trainer.train))
         heartbeat = RegisterDriver(DriverEndpoint(str(state.tenure), b""))
         self.has_driver = True
-        self.driver_fault = None
+        self.driver_fault = cast("str | None", None)  # the scenario sets it while this method waits
         try:
             while not training.done() and self.driver_fault is None:
                 with contextlib.suppress(ParamserverError):

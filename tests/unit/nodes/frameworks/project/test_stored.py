@@ -34,6 +34,7 @@ from paramserver.errors import UserError
 from paramserver.training import (
     Claim,
     InputCache,
+    Replica,
     Result,
     RunWriter,
     StoredRun,
@@ -136,6 +137,20 @@ async def test_a_second_launch_sends_only_what_is_new_or_damaged(host: Host, see
     InputCache(host.root / "inputs", 0).trim()
     assert not list((host.root / "inputs").iterdir())
     assert host.start_driver() == at_home()
+
+
+async def test_a_standby_downloads_the_same_inputs_only_once(host: Host) -> None:
+    await host.submit()
+    cache = InputCache(host.root / "standby-inputs", 1 << 30)
+    for folder, downloads in (("first", True), ("second", False)):
+        source = mock.AsyncMock()
+        source.state.return_value = host.stored.state()
+        source.read_part.side_effect = lambda _, part: host.stored.read_part(part)
+        replica = Replica(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
+        await replica.pull(source)
+        replica.close()
+        assert replica.stored.has_inputs(source.state.return_value.submission)
+        assert source.read_part.called == downloads
 
 
 async def test_a_successor_has_every_acknowledged_file_and_the_submitted_code(host: Host) -> None:
