@@ -5,7 +5,7 @@ from __future__ import annotations
 from paramserver.cli import Command, Group, add_version_option, run_app
 
 RUNS = {
-    "list": Command("nodes.cli.runs.listing:list_runs", "List local runs, or those of a cluster."),
+    "list": Command("nodes.cli.runs.listing:list_runs", "List your runs, or those of a cluster."),
     "attach": Command("nodes.cli.runs.files:attach", "Follow a detached run, and download it."),
     "logs": Command("nodes.cli.runs.files:logs", "Print the output of a detached run."),
     "checkpoint": Command("nodes.cli.runs.control:checkpoint", "Save a checkpoint now."),
@@ -16,9 +16,9 @@ RUNS = {
     "versions": Command("nodes.cli.runs.versions:versions", "List the versions of a follow run."),
     "rollback": Command("nodes.cli.runs.versions:rollback", "Return a follow run to a version."),
     "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),
-    "download": Command("nodes.cli.runs.files:download", "Copy a detached run from its cluster."),
+    "download": Command("nodes.cli.runs.files:download", "Copy a detached run to this machine."),
     "upload": Command("nodes.cli.runs.files:upload", "Copy a run to an object store."),
-    "delete": Command("nodes.cli.runs.files:delete", "Delete a run from a cluster's storage."),
+    "delete": Command("nodes.cli.runs.files:delete", "Delete a run from its cluster or hosts."),
 }
 CONFIG = {
     "check": Command("nodes.cli.config:check", "Validate a recipe or a peer's configuration."),

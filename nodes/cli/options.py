@@ -67,10 +67,14 @@ class LaunchOptions:
     shards: Annotated[int | None, peer_option("Dedicated shards, with --workers. Default: 1.")] = (
         None
     )
-    cpus: Annotated[int | None, peer_option("Cores per peer. Default on a cluster manager: 1.")] = (
-        None
-    )
-    gpus: Annotated[float | None, peer_option("GPUs per worker, up to 1. Default: 0.")] = None
+    cpus: Annotated[
+        int | None,
+        peer_option("Cores per peer. Default on a cluster manager: 1; over SSH, an equal share."),
+    ] = None
+    gpus: Annotated[
+        float | None,
+        peer_option("GPUs per worker, up to 1. Default: 0, but --on ssh uses all GPUs."),
+    ] = None
     memory: Annotated[str | None, peer_option("Memory per peer, with --on, such as 4G.")] = None
     env: Annotated[
         list[str] | None, peer_option("Send an environment variable; repeatable.", "NAME[=VALUE]")

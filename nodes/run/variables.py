@@ -115,13 +115,10 @@ def with_variables(job: LaunchJob, variables: Mapping[str, str]) -> LaunchJob:
 
 def announce_variables(launch: LaunchConfig) -> None:
     """Tell the user that the hosts of a script get only the variables that were named."""
-    sent = "none"
+    unsent = "your environment variables"
     if launch.variable_names:
-        sent = f"only {join_first(launch.variable_names, 8)}"
-    echo(
-        f"of your environment variables, the hosts get {sent}: others are not sent without "
-        "--env NAME[=VALUE] or --env-file FILE"
-    )
+        unsent += f" other than {join_first(launch.variable_names, 8)}"
+    echo(f"{unsent} are not sent without --env NAME[=VALUE] or --env-file FILE")
 
 
 def describe_dropped_variables(before: LaunchConfig, now: LaunchConfig) -> list[str]:

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from nodes.cli.runs.selection import Found, Run, call, find, resolve_run
+from nodes.cli.runs.selection import Found, Run, call, find, find_record, resolve_run
 from nodes.run import ClusterRun, DetachedRun, Download, Watcher, read_marker
 from paramserver.base import echo
 from paramserver.cli import (
@@ -43,6 +43,10 @@ def checkpoint(cluster: ClusterOptions, run: Run = None, json_: Json = False) ->
     name = selected.name
     echo(f"run {name}")
     directory = selected.operate(lambda operator: operator.checkpoint(echo))
+    record = None if isinstance(selected.place, ClusterTarget) else find_record(run or name)
+    appointment = record.read().appointment if record is not None else None
+    if appointment is not None:
+        echo(f"the checkpoint is on {appointment.host}: `paramserver runs download` copies it")
     print_result({"run": name, "checkpoint": directory}, [directory], json_=json_)
 
 
@@ -122,6 +126,7 @@ def stop(cluster: ClusterOptions, run: Run = None, json_: Json = False) -> None:
     """Stop a run gracefully, so that its driver saves its model.
 
     Examples:
+        paramserver runs stop
         paramserver runs stop NAME --join 127.0.0.1:7000
     """
     selected = resolve_run(run, cluster)

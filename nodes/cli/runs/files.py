@@ -45,7 +45,7 @@ from paramserver.training import ClusterRuns, Result, RunState
 
 Directory = Annotated[
     Path | None,
-    typer.Option("--output", help="Its directory. Default: RUN if that is one, or runs/NAME."),
+    typer.Option("--output", help="Where to copy it. Default: its directory, or runs/NAME."),
 ]
 
 
@@ -57,6 +57,7 @@ def logs(
     """Print what the drivers of a detached run have printed.
 
     Examples:
+        paramserver runs logs NAME
         paramserver runs logs NAME --follow --join 127.0.0.1:7000
     """
     selected = resolve_run(run, cluster)
@@ -75,6 +76,7 @@ def download(
     A run that has not ended has no model yet. Its newest checkpoint is copied in either case.
 
     Examples:
+        paramserver runs download NAME
         paramserver runs download NAME --join 127.0.0.1:7000
     """
     selected = resolve_run(run, cluster, output=output)
@@ -161,7 +163,7 @@ def delete(
     cluster: ClusterOptions,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     force: Annotated[
-        bool, typer.Option("--force", help="Give up a run over SSH, even if it has not ended.")
+        bool, typer.Option("--force", help="End a run over SSH at once, without saving it.")
     ] = False,
     json_: Json = False,
 ) -> None:
@@ -170,6 +172,7 @@ def delete(
     Its directory on this machine is kept.
 
     Examples:
+        paramserver runs delete NAME
         paramserver runs delete NAME --join 127.0.0.1:7000
     """
     record = None if cluster.join or cluster.zookeeper or cluster.config else find_record(run)
@@ -177,7 +180,7 @@ def delete(
         raise UserError(f"--force: {run} is not a run over SSH")
     if record is None and cluster.join is None and cluster.load().cluster.zookeeper.address is None:
         raise UserError(
-            "this command deletes a run from a cluster's storage: pass --join or --zookeeper; to "
+            f"{run} is not a run over SSH; for a cluster's storage, pass --join or --zookeeper; to "
             "delete a local run, remove its directory"
         )
     name, _ = parse_run(run)
@@ -213,6 +216,7 @@ def attach(
     Ctrl-C leaves the run running.
 
     Examples:
+        paramserver runs attach NAME
         paramserver runs attach NAME --join 127.0.0.1:7000
     """
     selected = resolve_run(run, cluster, output=output)

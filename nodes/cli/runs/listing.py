@@ -8,6 +8,7 @@ import os
 import shlex
 import time
 from collections.abc import Mapping
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, get_args
 
@@ -179,8 +180,14 @@ def _local_row(path: Path) -> dict[str, Any]:
         command = spec.RESUME_COMMAND.format(shlex.quote(str(path)))
     if command is not None and recipe.get(AUTH_KEY):  # a checkpoint has no credentials
         command += f" --set {AUTH_FILE}=FILE"
-    if command is not None and (manager := recipe.get(("launch", "on"))) in REMOTE_MANAGERS:
-        command += f" --on {manager}  # and your options for {manager}"
+    manager = recipe.get(("launch", "on"))
+    marker = read_marker(path)
+    if marker is not None:  # a script has no recipe
+        manager = dict(pairwise(marker.resume_options)).get("--on", manager)
+    if command is not None and manager in REMOTE_MANAGERS:
+        options = command.removesuffix(" SCRIPT ARGS")
+        script = command.removeprefix(options)
+        command = f"{options} --on {manager}{script}  # and your options for {manager}"
     if not running and outcome.status != "done" and _mtime(path / JOURNAL_FILE):
         command = f"paramserver search --resume {shlex.quote(str(path))}"
     return {

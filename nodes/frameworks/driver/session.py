@@ -56,7 +56,15 @@ from paramserver.monitor import RunPage
 from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
-from paramserver.training import EVENTS_FILE, RUNS, EventStream, Resume, ScriptDriver, ScriptPlan
+from paramserver.training import (
+    EVENTS_FILE,
+    RUNS,
+    EventStream,
+    Resume,
+    RunState,
+    ScriptDriver,
+    ScriptPlan,
+)
 
 if TYPE_CHECKING:
     from nodes.frameworks.project.stored import StoredProject
@@ -208,7 +216,7 @@ class ScriptSession(Session[ScriptPlan]):
             service = ScriptService(
                 roster, setup, peer, peers.supervisor, peers.workers, self._show, self._progress
             )
-            page.waits_for = lambda: peers.supervisor.waits_for or "the script to call prepare()"
+            page.waits_for = lambda: peers.supervisor.waits_for or RunState.SCRIPT_START
             files = self._serve_project(peer, states.folder / "files")
             async with peers.running(result), self._awaiting_files(files, peers.supervisor):
                 end = ScriptEnd(TryAgain.exit_code, f"run {result.run} has stopped")

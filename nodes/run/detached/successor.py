@@ -15,7 +15,7 @@ from nodes.run.settings import CheckpointConfig
 from paramserver.base import mute_announcements, replace_in_echo
 from paramserver.config import RunSpec
 from paramserver.errors import BlobUnavailable, InvalidDocument, ParamserverError, UserError
-from paramserver.training import Result, RunDirectory, RunWriter, StoredDriver
+from paramserver.training import Result, RunDirectory, RunState, RunWriter, StoredDriver
 
 if TYPE_CHECKING:
     from nodes.run.launched import LaunchedPeers
@@ -86,7 +86,7 @@ class Successor(Session[P]):
         return spec
 
     def _waits_for(self) -> str | None:
-        return self._page.waits_for() if self._page is not None else "its driver to start"
+        return self._page.waits_for() if self._page is not None else RunState.DRIVER_START
 
     def _try_to_stop(self, reason: str) -> bool:
         """Stop the session if that is safe now, and return whether it was stopped.

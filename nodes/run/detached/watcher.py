@@ -42,6 +42,8 @@ CHECK_INTERVAL = 0.05
 """Seconds between two looks at what the other tasks have done."""
 NOTICE_AFTER = 3.0
 """Seconds for which a run must wait for the same thing before the user is told."""
+START_NOTICE_AFTER = 30.0
+"""The same for the waits of an ordinary start, in which imports alone take several seconds."""
 MAX_STALE_READS = 10
 """How often a file may be unavailable, unless the watcher can wait for a later version of it."""
 
@@ -254,7 +256,7 @@ class Watcher:
             outages = 0
             if state.waits_for != waits_for:
                 waits_for = state.waits_for
-                notice_at = now() + NOTICE_AFTER
+                notice_at = now() + (START_NOTICE_AFTER if state.is_starting else NOTICE_AFTER)
             if waits_for is not None and now() >= notice_at:
                 notice_at = math.inf
                 echo(f"run {run.name} is waiting for {waits_for}")

@@ -187,6 +187,8 @@ class SshRun:
         state = await self.runs.state(self.name)
         if state is None or state.ended:
             raise NotReady(f"run {self.name} has ended")
+        if state.is_starting:
+            raise NotReady(f"run {self.name} is still waiting for {state.waits_for}")
         endpoint = await self._endpoint()
         if endpoint is None:
             raise NotReady(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import shlex
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -134,6 +135,9 @@ def for_hosts(
                 if not is_submitted:
                     await run.dismiss_daemons()
             echo(f"{driver} drives run {run.name}, which goes on if this machine leaves")
+            if not detach:
+                attach = shlex.join(["paramserver", "runs", "attach", str(run.directory)])
+                echo(f"Ctrl-C stops it; if you close the terminal, come back with `{attach}`")
             yield run
 
     try:
@@ -185,7 +189,9 @@ async def _hand_over(run: SshRun, driver: str, inputs: RunInputs, *, with_localh
         await run.failover.start(driver)
     except ParamserverError as error:
         await asyncio.sleep(POLL_INTERVAL)  # in which ssh may say why
-        raise NotReady(f"cannot start the driver on {driver}: {login.error or error}") from None
+        # Over a shared connection, only its master hears that the server refuses to forward.
+        guess = f"{error}; if its SSH server refuses `ssh -L`, add --driver localhost"
+        raise NotReady(f"cannot start the driver on {driver}: {login.error or guess}") from None
     await submit(run.runs, run.name, inputs)
     with run.record.editing() as info:
         info.is_submitting = False

@@ -103,7 +103,10 @@ def find_local_run(name: str | None) -> LocalRun:
     if not matches:
         missing = f"no local run {name} in progress" if name else "no local run in progress"
         others = f" (available: {names})" if found else ""
-        raise NotReady(f"{missing}{others}: use --join or --zookeeper to reach another cluster")
+        raise NotReady(
+            f"{missing}{others}: use --join or --zookeeper to reach another cluster, "
+            "or `paramserver runs` to list your runs over SSH"
+        )
     return matches[0]
 
 

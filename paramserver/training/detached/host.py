@@ -46,7 +46,7 @@ def state_for_driver(state: RunState, host: str, has_failed: bool, crash: str | 
 
     ``has_failed`` is True if that host's last driver crashed, for the reason ``crash``, or gave up.
     """
-    state = state.updated(host=host, needs_driver=False, waits_for="its driver to start")
+    state = state.updated(host=host, needs_driver=False, waits_for=RunState.DRIVER_START)
     if has_failed:
         state = state.updated(failures=state.failures + 1, error=crash or state.error)
     if state.failures < MAX_FAILURES:

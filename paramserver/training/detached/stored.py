@@ -39,7 +39,7 @@ import re
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 from pydantic import AfterValidator, BaseModel, Field, ValidationError
 
@@ -160,6 +160,14 @@ class RunState(FrozenModel):
     checkpoint: Text | None = None
     failures: int = 0
     microbatches: int | None = None
+
+    DRIVER_START: ClassVar[str] = "its driver to start"
+    SCRIPT_START: ClassVar[str] = "the script to call prepare()"
+
+    @property
+    def is_starting(self) -> bool:
+        """True if the run waits for something that is part of every healthy start."""
+        return self.waits_for in (self.DRIVER_START, self.SCRIPT_START)
 
     @property
     def ended(self) -> bool:

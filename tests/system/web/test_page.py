@@ -64,6 +64,7 @@ class Tab:
 async def tab(browser: Browser, document: dict[str, Any]) -> AsyncIterator[Tab]:
     server = StatusServer(lambda: document, lambda: ("ok", "ok"))
     address = await server.start("127.0.0.1", 0)
+    document["members"]["peer-0"]["status"] = address
     context = await browser.new_context(viewport={"width": 1100, "height": 900})
     page = await context.new_page()
     opened = Tab(page, document, server, address)
@@ -89,7 +90,7 @@ async def test_cluster_section(tab: Tab) -> None:
     ]
     links = await tab.page.locator("#members a").all()
     assert [await link.get_attribute("href") for link in links] == [
-        "http://127.0.0.1:41000/",
+        f"http://{tab.address}/",
         "http://127.0.0.1:41001/",
         "http://[::1]:41002/",
         "http://b.example:41010/",
@@ -102,14 +103,21 @@ async def test_cluster_section(tab: Tab) -> None:
     assert tab.errors == []
 
 
+async def test_page_behind_a_tunnel_has_no_links_to_loopback_pages(tab: Tab) -> None:
+    tab.document["members"]["peer-0"]["status"] = "127.0.0.1:1"
+    await tab.open()
+    await expect(tab.page.locator("#members a")).to_have_text(["peer-10"])
+
+
 async def test_page_passes_its_token_on(tab: Tab) -> None:
     server = StatusServer(lambda: tab.document, lambda: ("ok", "ok"))
     address = await server.start("127.0.0.1", 0, tokens=lambda: ["abc"])
+    tab.document["members"]["peer-0"]["status"] = address
     try:
         await tab.page.goto(f"http://{address}/?token=abc")
         await tab.expect_text("#connection", "live")
         link = tab.page.locator("#members a").first
-        assert await link.get_attribute("href") == "http://127.0.0.1:41000/?token=abc"
+        assert await link.get_attribute("href") == f"http://{address}/?token=abc"
         assert tab.errors == []
         await tab.page.route("**/events?*", lambda route: route.abort())
         await tab.page.reload()

@@ -56,6 +56,7 @@ const isLoopback = (host) => /^(localhost|127\.[\d.]+|\[::1\])$/i.test(host);
 
 // Returns the URL of a member's status page, or null if this browser cannot reach it. A loopback page is
 // reachable only if the browser connected over loopback and the member is on the same host as this peer.
+// If the browser uses another port than this peer serves, it has come through a tunnel from another machine.
 export function statusUrl(status, name) {
   const member = map(map(status.members)[name]);
   const [host, port] = hostAndPort(member.status);
@@ -65,6 +66,8 @@ export function statusUrl(status, name) {
     const [peerHost] = hostAndPort(map(status.peer).address);
     const sameHost = memberHost === peerHost || (isLoopback(memberHost) && isLoopback(peerHost));
     if (!isLoopback(location.hostname) || !sameHost) return null;
+    const [, ownPort] = hostAndPort(map(map(status.members)[map(status.peer).name]).status);
+    if (ownPort !== undefined && ownPort !== (location.port || "80")) return null;
   }
   return withToken(`http://${host}:${port}/`);
 }

@@ -34,7 +34,7 @@ from paramserver.peer.launch.children import KILL_TIMEOUT, POLL_INTERVAL
 from paramserver.peer.launch.launcher import LOCALHOST, Packages
 from paramserver.peer.launch.managers.ssh import agent, cache, daemonize, installer, probes
 from paramserver.peer.launch.managers.ssh.failures import last_line, login_error
-from paramserver.peer.launch.managers.ssh.options import ssh_options
+from paramserver.peer.launch.managers.ssh.options import ssh_options, temporary_forwarding
 from paramserver.peer.launch.managers.ssh.wheel import own_wheel, pack, package_files
 from paramserver_kernels import operating_system
 
@@ -140,7 +140,11 @@ def log_in(
         )
     except OSError as error:
         raise NotReady(f"cannot run {command[0]} on this machine: {error.strerror}") from error
-    with process, contextlib.closing(AgentConnection(host, process, stop)) as connection:
+    with (
+        temporary_forwarding(host, config.options, forward if host != LOCALHOST else ()),
+        process,
+        contextlib.closing(AgentConnection(host, process, stop)) as connection,
+    ):
         python = sys.executable if host == LOCALHOST else config.python
         connection.start_agent(python, timeout, connecting)
         yield connection

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 CONNECT_TIMEOUT = 10
 ALIVE_INTERVAL = 5
 QUERY_TIMEOUT = 60.0
 """Seconds for ``ssh -G``, which executes the commands of the user's ``Match exec`` lines."""
+CANCEL_TIMEOUT = 5.0
 REQUIRED = (
     "-T",
     "-oBatchMode=yes",  # several hosts cannot share a prompt; an unknown host key is then an error
@@ -31,7 +33,8 @@ def ssh_options(host: str, given: Sequence[str], silence: float) -> tuple[list[s
         given: The options in ``launch.ssh.options``.
         silence: The seconds after which an ``ssh`` that has lost its link should end by itself.
     """
-    configured = _configuration(host, given)
+    settings = _configuration(host, given)
+    configured = {key: int(value) for key, value in settings.items() if value.isdecimal()}
     options = [*given, *REQUIRED, *NO_CREDENTIALS]
     seconds = configured.get("connecttimeout")
     if seconds is None:
@@ -43,8 +46,28 @@ def ssh_options(host: str, given: Sequence[str], silence: float) -> tuple[list[s
     return options, seconds * configured.get("connectionattempts", 1)
 
 
-def _configuration(host: str, given: Sequence[str]) -> dict[str, int]:
-    """Return the numeric settings that apply to a host. If that fails, the login will say why."""
+@contextlib.contextmanager
+def temporary_forwarding(host: str, given: Sequence[str], forward: Sequence[str]) -> Iterator[None]:
+    """Cancel the forwarding in the options ``forward`` after the block, if the connection is shared.
+
+    The user's ``ControlMaster`` would otherwise keep listening on one more port after each login.
+    """
+    path = _configuration(host, given).get("controlpath") if forward else None
+    try:
+        yield
+    finally:
+        if path is not None:
+            # With the user's configuration, ssh would also cancel the forwardings that it lists.
+            shared = ["-F", "/dev/null", "-S", path.replace("%", "%%")]
+            command = ["ssh", *shared, "-O", "cancel", *forward, "--", host]
+            with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+                subprocess.run(
+                    command, input=b"", capture_output=True, timeout=CANCEL_TIMEOUT, check=False
+                )
+
+
+def _configuration(host: str, given: Sequence[str]) -> dict[str, str]:
+    """Return the settings that apply to a host. If that fails, the login will say why."""
     # In batch mode, Debian's ssh reports a ServerAliveInterval that the user has not set.
     command = ["ssh", "-G", "-oBatchMode=no", *given, "--", host]
     try:
@@ -54,4 +77,4 @@ def _configuration(host: str, given: Sequence[str]) -> dict[str, int]:
     except (OSError, subprocess.TimeoutExpired):
         return {}
     lines = [line.partition(" ") for line in done.stdout.decode(errors="replace").splitlines()]
-    return {key: int(value) for key, _, value in lines if value.isdecimal()}
+    return {key: value for key, _, value in lines}

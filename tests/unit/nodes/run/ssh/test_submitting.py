@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
+from nodes.cli.runs import listing
 from nodes.cli.runs.selection import find_record
 from nodes.run import RunRecord, RunSettings, choose_driver, find_records
 from nodes.run.detached.marker import Marker
 from nodes.run.hosts import Survey
 from nodes.run.ssh.record import SshRunInfo
 from paramserver.checkpoint.storage.directory import LocalDirectory
-from paramserver.config import ClusterConfig, SshConfig
+from paramserver.config import ClusterConfig, ScriptRunSpec, SshConfig
 from paramserver.errors import NotReady, UserError
 from paramserver.peer import DaemonSettings, Packages, SurveyedHost
 from paramserver.training import RunDirectory, StoredRun
@@ -184,3 +185,12 @@ def test_a_run_that_is_given_up_frees_its_directory(was_killed: bool) -> None:
     done = run_in_process("paramserver", "run", "--output", "out", "absent.py")
     assert "absent.py" in done.stderr
     assert record.read().is_closed
+
+
+def test_the_listed_command_resumes_a_script_over_ssh(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listing, "read_checkpoint_spec", lambda _: ScriptRunSpec)
+    monkeypatch.setattr(listing, "_outcome", lambda *_: listing.Outcome(status="stopped"))
+    Path("runs/out/checkpoints").mkdir(parents=True)
+    Marker(run="mine", resume_options=("--on", "ssh", "--hosts", "a")).write(Path("runs/out"))
+    listed = run_in_process("paramserver", "runs", "list").stdout
+    assert "paramserver run --resume runs/out --on ssh SCRIPT ARGS  # and your options" in listed

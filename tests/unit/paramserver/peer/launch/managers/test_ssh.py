@@ -118,3 +118,19 @@ def test_slow_login_to_a_host_without_python_gets_one_from_uv(
     monkeypatch.setattr(connections, "LOGIN_TIMEOUT", 0.0)  # which leaves the user's 90 s
     with connections.log_in("box", SshConfig(), 100, threading.Event()):
         assert (tmp_path / "uv.done").exists()
+
+
+def test_a_login_takes_its_forwarding_out_of_a_shared_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "ssh").write_text(
+        '#!/bin/sh\ncase "$*" in -G*) echo controlpath /master;; '
+        '*"-O cancel"*) echo "$*" >"$0.cancelled";; *) exec /bin/sh;; esac\n'
+    )
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    cancelled = tmp_path / "ssh.cancelled"
+    config = SshConfig(python=sys.executable)
+    with connections.log_in("box", config, 100, threading.Event(), ["-L", "1:a:2"]):
+        assert not cancelled.exists()
+    assert cancelled.read_text() == "-F /dev/null -S /master -O cancel -L 1:a:2 -- box\n"
