@@ -223,7 +223,15 @@ def resolve_run(
     if (own := find_own_run(run, cluster, output)) is not None:
         return own
     name, directory = parse_run(run) if run is not None else (None, None)
-    target = resolve_cluster(cluster, name)
+    try:
+        target = resolve_cluster(cluster, name)
+    except NotReady:  # only now, because the user may have resumed it on this machine
+        records = find_records(name) if name is not None else []
+        if records and not _on_hosts(records):
+            raise NotReady(
+                f"run {name} is not in progress, and is no longer on its hosts"
+            ) from None
+        raise
 
     async def in_progress(operator: Operator) -> str:
         return operator.run

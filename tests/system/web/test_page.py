@@ -64,7 +64,8 @@ class Tab:
 async def tab(browser: Browser, document: dict[str, Any]) -> AsyncIterator[Tab]:
     server = StatusServer(lambda: document, lambda: ("ok", "ok"))
     address = await server.start("127.0.0.1", 0)
-    document["members"]["peer-0"]["status"] = address
+    if "peer-0" in (document.get("members") or ()):
+        document["members"]["peer-0"]["status"] = address
     context = await browser.new_context(viewport={"width": 1100, "height": 900})
     page = await context.new_page()
     opened = Tab(page, document, server, address)

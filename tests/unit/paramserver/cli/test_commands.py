@@ -171,7 +171,7 @@ def test_both_programs_print_the_version() -> None:
         ("runs list nowhere", "nowhere: no such directory"),
         ("attach NAME", "unknown command 'attach' (did you mean runs attach?)"),
         ("runs delete --join a:1", "Missing argument 'RUN'"),
-        ("runs delete NAME --join 127.0.0.1:1", "this would delete the cluster's model, "),
+        ("runs delete NAME --join 127.0.0.1:1", "this would delete the stored model, "),
         ("runs set train.batch_size=1 train.learning_rate=1", "expected [RUN] KEY=VALUE"),
         ("runs --join a:1 --zookeeper b:1", "--join and --zookeeper are mutually exclusive"),
     ],

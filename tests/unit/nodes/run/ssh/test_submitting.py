@@ -194,3 +194,8 @@ def test_the_listed_command_resumes_a_script_over_ssh(monkeypatch: pytest.Monkey
     Marker(run="mine", resume_options=("--on", "ssh", "--hosts", "a")).write(Path("runs/out"))
     listed = run_in_process("paramserver", "runs", "list").stdout
     assert "paramserver run --resume runs/out --on ssh SCRIPT ARGS  # and your options" in listed
+
+
+def test_a_deleted_run_is_not_sought_on_another_cluster() -> None:
+    submit("out").close({})
+    assert "no longer on its hosts" in run_in_process("paramserver", "runs", "logs", "mine").stderr
