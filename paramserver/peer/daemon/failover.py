@@ -301,7 +301,10 @@ class Failover:
         if copies[host].ended:
             self._echo(f"{reason}: the run has ended, and {host} has its result")
         else:
-            self._echo(f"{reason}: the run continues on {host} from step {copies[host].step}")
+            origin = f"step {copies[host].step}"
+            if not copies[host].step:  # a resumed run has its checkpoint among its inputs
+                origin = "the step at which it was submitted"
+            self._echo(f"{reason}: the run continues on {host} from {origin}")
             if host == LOCALHOST:
                 self._echo("the run now trains only while this command is attached")
         return True
