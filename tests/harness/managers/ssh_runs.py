@@ -210,8 +210,8 @@ class Lab:
     def assert_undisturbed(self) -> None:
         """Assert that every host has taken each step once, and that the whole log has come home."""
         for host in self.hosts:
-            assert steps_of(host) == list(range(STEPS)), host.name
-        assert [step for step, _ in self.log()] == list(range(STEPS))
+            assert steps_of(host) == list(range(STEPS)), f"{host.name}: {steps_of(host)}"
+        assert [step for step, _ in self.log()] == list(range(STEPS)), self.log()
 
 
 @contextlib.contextmanager

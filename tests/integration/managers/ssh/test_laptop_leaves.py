@@ -192,8 +192,11 @@ def test_interrupt_stops_the_run_and_its_command_resumes_it() -> None:
         lab.wait_for_end()
         release(*lab.hosts)
         _, verb, *arguments = shlex.split(result["resume"])
-        lab.finish(lab.laptop.start(verb, "--json", *arguments))
-        lab.assert_undisturbed()
+        lab.finish(lab.laptop.start(verb, "--json", "--set", "device.select=numpy", *arguments))
+        assert [step for step, _ in lab.log()] == list(range(STEPS))
+        for steps in map(steps_of, lab.hosts):  # the second worker may join a resumed run late
+            assert steps == sorted(set(steps))
+            assert steps[-1] == STEPS - 1
 
 
 @pytest.mark.long
