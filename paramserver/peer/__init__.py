@@ -24,7 +24,7 @@ from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
     from paramserver.peer.daemon.failover import Failover, Membership
-    from paramserver.peer.daemon.job import DaemonSettings, DriverSpec, Relays
+    from paramserver.peer.daemon.job import TUNNEL_TIMEOUT, DaemonSettings, DriverSpec, Relays
     from paramserver.peer.daemon.launcher import DaemonLauncher
     from paramserver.peer.daemon.login import DaemonLogin, choose_port
     from paramserver.peer.driver_process import (

@@ -27,6 +27,7 @@ from paramserver.errors import NotReady, TryAgain, UserError
 from paramserver.peer import (
     LOCALHOST,
     LOOPBACK,
+    TUNNEL_TIMEOUT,
     DaemonLogin,
     DriverSpec,
     Failover,
@@ -66,7 +67,7 @@ class SshRun:
         self._cleanup = contextlib.AsyncExitStack()
         self._relays: Relays
         identity = Identity(self._cluster.name, *new_identity(None), "client")
-        network = TcpNetwork(identity, self._secret)
+        network = TcpNetwork(identity, self._secret, idle_timeout=TUNNEL_TIMEOUT)
         # A heartbeat must not wait behind a checkpoint.
         self._control = ConnectionPool(network)
         self._transfers = ConnectionPool(network)
@@ -81,7 +82,10 @@ class SshRun:
             is_logging_in=lambda host: host in self.logins and self.logins[host].is_first,
             is_down=lambda host: host in self.logins and self.logins[host].is_down,
         )
-        self.runs = StoredRuns(self._locate, self._transfers, self._cluster, "the driver's host")
+        patient = self._cluster.model_copy(
+            update={"timeout": max(self._cluster.timeout, TUNNEL_TIMEOUT)}
+        )
+        self.runs = StoredRuns(self._locate, self._transfers, patient, "the driver's host")
 
     @classmethod
     @contextlib.asynccontextmanager

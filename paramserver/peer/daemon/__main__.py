@@ -19,7 +19,7 @@ from paramserver.base import (
 )
 from paramserver.checkpoint import open_directory
 from paramserver.errors import AddressInUse, NotReady, ParamserverError, Unsupported
-from paramserver.peer.daemon.job import PORT_TAKEN, DaemonJob, DriverSpec
+from paramserver.peer.daemon.job import PORT_TAKEN, TUNNEL_TIMEOUT, DaemonJob, DriverSpec
 from paramserver.peer.daemon.messages import Appointment, DriverEndpoint
 from paramserver.peer.daemon.peers import run_peers
 from paramserver.peer.daemon.service import Daemon
@@ -62,8 +62,11 @@ class DaemonProcess:
             folder.mkdir(exist_ok=True)
         identity = Identity(self._cluster.name, *new_identity(None, "daemon"))
         gateway = Gateway(self._secret, self._locate_driver, self._cluster.timeout)
-        self._network = TcpNetwork(identity, self._secret, gateway=gateway)
-        pool = ConnectionPool(self._network)
+        self._tunneled = TcpNetwork(
+            identity, self._secret, idle_timeout=TUNNEL_TIMEOUT, gateway=gateway
+        )
+        direct = TcpNetwork(identity, self._secret)
+        pool = ConnectionPool(direct if job.relays is None else self._tunneled)
         self._cleanup.push_async_callback(pool.close)
         self._daemon = Daemon(
             settings.run,
@@ -72,7 +75,7 @@ class DaemonProcess:
             self._scratch,
             pool,
             self._cluster,
-            lambda: self._listen(self._address, 0),
+            lambda: self._listen(direct, self._address, 0),
             self._run_driver,
             self._run_peers,
             self._route,
@@ -83,14 +86,14 @@ class DaemonProcess:
     async def run(self) -> None:
         """Serve until the daemon is done, and delete its directory unless that holds the run."""
         async with self._cleanup:
-            await self._listen(LOOPBACK, self._job.port)
+            await self._listen(self._tunneled, LOOPBACK, self._job.port)
             (self._directory / LOCK_FILE).write_text(str(self._job.port))
             is_dismissed = await self._daemon.run()
         if is_dismissed or not any(self._storage.iterdir()):
             shutil.rmtree(self._directory, ignore_errors=True)
 
-    async def _listen(self, host: str, port: int) -> str:
-        address, server = await self._network.listen(host, port, self._handle, self._budget)
+    async def _listen(self, network: TcpNetwork, host: str, port: int) -> str:
+        address, server = await network.listen(host, port, self._handle, self._budget)
         self._cleanup.push_async_callback(server.close, POLL_INTERVAL)
         return address
 

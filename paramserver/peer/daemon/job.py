@@ -9,6 +9,12 @@ from paramserver.peer.launch.managers.ssh.survey import SurveyedHost
 
 PORT_TAKEN = 98
 """The exit code of a daemon whose port is in use. The command then chooses another."""
+TUNNEL_TIMEOUT = 120.0
+"""Seconds of silence that end a connection or a transfer through ``ssh -L``.
+
+All such connections to a host share one TCP stream, so on a slow link one is silent while another
+transfers a file. A dead link is noticed by its login, whose end closes them.
+"""
 
 
 class DaemonSettings(FrozenModel):
