@@ -17,7 +17,7 @@ from nodes.run import (
     Download,
     OpenRun,
     OutputReader,
-    Watcher,
+    RunWatcher,
     read_result,
 )
 from paramserver.base import announce, echo, run_loop
@@ -70,7 +70,7 @@ class Attached:
         self._output = OutputReader(self._write, backlog, self._display if self._has_bar else None)
         self._task: asyncio.Task[None] | None = None
         self._run: DetachedRun | None = None
-        self._watcher: Watcher | None = None
+        self._watcher: RunWatcher | None = None
 
     def follow(self, opening: OpenRun, download: Callable[[DetachedRun], Download]) -> None:
         """Follow a run into the directory that ``download`` opens, and raise its error, if any."""
@@ -90,7 +90,7 @@ class Attached:
         try:
             async with opening as run:
                 self._run = run
-                self._watcher = Watcher(run, self._output, download(run))
+                self._watcher = RunWatcher(run, self._output, download(run))
                 if not self._has_submitted:
                     announce(f"Ctrl-C only detaches; {runs_command('stop', run)} stops the run")
                 with self._display:

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from nodes.run.detached.output import DriverOutput, OutputReader
     from nodes.run.detached.process import drive_on_host, run_driver
     from nodes.run.detached.successor import Successor
-    from nodes.run.detached.watcher import Watcher
+    from nodes.run.detached.watcher import RunWatcher
     from nodes.run.joined import existing_cluster
     from nodes.run.launched import LaunchedPeers, driver_config
     from nodes.run.locations import (

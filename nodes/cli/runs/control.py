@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import typer
 
 from nodes.cli.runs.selection import Found, Run, call, find, find_record, resolve_run
-from nodes.run import ClusterRun, DetachedRun, Download, Watcher, read_marker
+from nodes.run import ClusterRun, DetachedRun, Download, RunWatcher, read_marker
 from paramserver.base import echo
 from paramserver.cli import (
     ClusterOptions,
@@ -157,7 +157,7 @@ async def _stop_detached(run: DetachedRun) -> Outcome:
         lock = None
         if marker is not None and marker.run == run.name:
             lock = stack.enter_context(Download(run.name, run.directory))
-        watcher = Watcher(run, None, lock, copies=False)
+        watcher = RunWatcher(run, None, lock, copies=False)
         watcher.outages = 2  # a takeover begins only after the first
         watcher.stop(REASON)
         await watcher.watch()

@@ -23,8 +23,8 @@ from nodes.run import (
     Download,
     OutputReader,
     RunRecord,
+    RunWatcher,
     SshRun,
-    Watcher,
     parse_path,
     upload_run,
 )
@@ -65,7 +65,7 @@ def logs(
     if isinstance(selected.place, RunState):
         run_loop(output.show_downloaded(selected.directory))
     else:
-        selected.call(lambda opened: Watcher(opened, output, follow=follow).watch())
+        selected.call(lambda opened: RunWatcher(opened, output, follow=follow).watch())
 
 
 def download(
@@ -86,7 +86,9 @@ def download(
         state = selected.place
     else:
         with Download(name, directory) as copy:
-            state = selected.call(lambda opened: Watcher(opened, None, copy, follow=False).watch())
+            state = selected.call(
+                lambda opened: RunWatcher(opened, None, copy, follow=False).watch()
+            )
     if state.status != "done":
         kept = f"checkpoint {state.checkpoint}" if state.checkpoint else "no checkpoint"
         echo(f"run {name} is {state.status}, and has {kept}".replace("is failed", "failed"))

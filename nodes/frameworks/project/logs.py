@@ -46,7 +46,7 @@ def is_log(path: str) -> bool:
     return b"\0" not in head
 
 
-class Log(NamedTuple):
+class FollowedLog(NamedTuple):
     """Records how far a log has been read.
 
     Attributes:
@@ -71,7 +71,7 @@ class Log(NamedTuple):
             has_grown = self.offset > 0 and _checksum(file, self.offset) == self.checksum
         return not (self.version.is_open or has_grown)
 
-    def skip_earlier_lines(self, path: str, store: BlobStore) -> Log:
+    def skip_earlier_lines(self, path: str, store: BlobStore) -> FollowedLog:
         """Leave out what a worker has logged before it became the main one.
 
         Its predecessor has logged the same events. If both have written the same bytes, as on a shared
@@ -88,7 +88,7 @@ class Log(NamedTuple):
                 offset=offset, checksum=_checksum(file, offset), inode=status.st_ino
             )
 
-    def read(self, path: str, store: BlobStore, *, is_open: bool) -> Log:
+    def read(self, path: str, store: BlobStore, *, is_open: bool) -> FollowedLog:
         """Add the new bytes of the file at ``path``. An open file's incomplete last line waits."""
         with open(path, "rb") as file:
             status = os.fstat(file.fileno())
@@ -111,7 +111,7 @@ class Log(NamedTuple):
                 content = os.pread(file.fileno(), min(BLOB_BYTES, end - start), start)
                 version = store.extend(version, content)._replace(modified_ns=status.st_mtime_ns)
         version = version._replace(is_open=is_open)
-        return Log(self.inherited, version, max(offset, end), checksum, status.st_ino)
+        return FollowedLog(self.inherited, version, max(offset, end), checksum, status.st_ino)
 
 
 def _checksum(file: BinaryIO, end: int) -> str:

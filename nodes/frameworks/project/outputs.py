@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Mapping
 
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
-from nodes.frameworks.project.logs import Log, is_log
+from nodes.frameworks.project.logs import FollowedLog, is_log
 from nodes.frameworks.project.manifest import (
     Document,
     FileChanges,
@@ -55,7 +55,7 @@ class Baseline(Document):
 
     term: Term
     stamps: dict[str, Stamp]
-    logs: dict[str, Log] = {}  # noqa: RUF012
+    logs: dict[str, FollowedLog] = {}  # noqa: RUF012
     directories: list[str] = []  # noqa: RUF012
     has_ended: bool = False
 
@@ -104,7 +104,7 @@ class Outputs:
         earlier = {*manifest.returned, *returned.files}
         for path, version in {**manifest.files, **returned.files}.items():
             if version is not None and version.is_open:
-                self._logs[path] = Log(version, version)
+                self._logs[path] = FollowedLog(version, version)
             elif version is not None and path in earlier:
                 self._complete[path] = version
         self._has_unshared = bool(returned.files)
@@ -201,7 +201,7 @@ class Outputs:
 
     def _capture_open(self, path: str) -> None:
         local = self._copy.locate(path)
-        before = self._logs.get(path, Log())
+        before = self._logs.get(path, FollowedLog())
         if not before.version.size:
             if self._has_exited or not is_log(local):
                 return
@@ -218,7 +218,7 @@ class Outputs:
     def _capture_closed(self, path: str, stamp: Stamp) -> bool:
         """Copy a file that no process is writing, and return False if it is not complete."""
         local = self._copy.locate(path)
-        before = self._logs.get(path, Log())
+        before = self._logs.get(path, FollowedLog())
         was_open = before.inode is not None
         version: FileVersion | None
         # A file that was never seen open may be a table that was written anew, unless it is a .log.

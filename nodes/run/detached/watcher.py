@@ -50,7 +50,7 @@ MAX_STALE_READS = 10
 CatchUp = Callable[[RunView], Awaitable[None]]
 
 
-class Watcher:
+class RunWatcher:
     """Follows one run for one command.
 
     Args:

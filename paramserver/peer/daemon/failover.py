@@ -29,7 +29,7 @@ from paramserver.errors import LockLost, NotReady, ParamserverError
 from paramserver.peer.daemon.messages import (
     Appoint,
     Appointment,
-    Copy,
+    CopyInfo,
     DaemonReport,
     DismissDaemon,
     ListenForDaemons,
@@ -334,7 +334,7 @@ class Failover:
         return replies
 
 
-def _best_host(copies: Mapping[str, Copy], appointment: Appointment) -> str:
+def _best_host(copies: Mapping[str, CopyInfo], appointment: Appointment) -> str:
     """Return the host with the most advanced copy.
 
     The term counts first, so a deposed driver's steps are used only if no later term has left a copy.

@@ -77,7 +77,7 @@ class RegisterDriver(RequestMessage[DriverRegistered]):
     endpoint: DriverEndpoint | None
 
 
-class Copy(NamedTuple):
+class CopyInfo(NamedTuple):
     """Describes the state of the run that is on one host's disk.
 
     Attributes:
@@ -113,7 +113,7 @@ class DaemonReport:
 
     version: tuple[int, int]
     is_appointed: bool
-    copy: Copy | None
+    copy: CopyInfo | None
     silence: Seconds
     has_heard: bool
     drives: bool = False
@@ -189,7 +189,7 @@ class PollDuties(RequestMessage[CurrentDuties]):
     host: str
     version: tuple[int, int]
     known: Duties
-    copy: Copy | None
+    copy: CopyInfo | None
     error: str | None
 
 

@@ -32,7 +32,7 @@ from paramserver.peer.daemon.driving import DriverRunner, RunDriver
 from paramserver.peer.daemon.messages import (
     Appoint,
     Appointment,
-    Copy,
+    CopyInfo,
     CurrentDuties,
     DaemonAddress,
     DaemonDismissed,
@@ -47,7 +47,7 @@ from paramserver.peer.daemon.messages import (
 )
 from paramserver.peer.daemon.readers import Readers
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.training import InputCache, Replica, StoredRuns, term_of
+from paramserver.training import InputCache, RunReplica, StoredRuns, term_of
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ class Daemon:
         self._now = asyncio.get_running_loop().time
         self._changes = Notifier()
         self._calls = StorageCalls(storage, cluster.recovery_timeout)
-        self._replica = Replica(storage, run, scratch, cache)
+        self._replica = RunReplica(storage, run, scratch, cache)
         self._readers = Readers(
             storage, self._replica, cluster.recovery_timeout, self._on_change, cache
         )
@@ -124,7 +124,7 @@ class Daemon:
         self._leaving = asyncio.Event()
         self._is_dismissed = False
         self._needed_at = self._now()
-        self._copy: Copy | None = None
+        self._copy: CopyInfo | None = None
         self._stop_requested = False
         self._copy_error: str | None = None
         self._begin_term(0)
@@ -248,7 +248,7 @@ class Daemon:
         if state is not None:
             step = attempt_and_step(state.checkpoint)[1]
             digest = content_hash(state.model_dump_json().encode())
-            copy = Copy(term_of(state.tenure), state.ended, step, digest)
+            copy = CopyInfo(term_of(state.tenure), state.ended, step, digest)
         if copy != self._copy:
             self._needed_at = self._now()  # so that the others hear of the end
         self._copy = copy

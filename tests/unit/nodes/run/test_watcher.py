@@ -16,7 +16,7 @@ from nodes.run.detached import downloading, watcher
 from nodes.run.detached.downloading import Download
 from nodes.run.detached.marker import Marker, final_state
 from nodes.run.detached.output import OutputReader
-from nodes.run.detached.watcher import Watcher
+from nodes.run.detached.watcher import RunWatcher
 from paramserver.checkpoint.runs.saved import BEST_FILE, MODEL_FILE, attempt_and_step, open_log
 from paramserver.checkpoint.storage.directory import LocalDirectory
 from paramserver.config.sections import ClusterConfig
@@ -78,7 +78,7 @@ class Hosts:
     async def watch(self, lines: list[str] | None = None, *, follow: bool = True) -> Result | None:
         output = OutputReader(lambda _, text: lines.append(text)) if lines is not None else None
         with Download("run", self.home) as download:
-            watching = Watcher(self.run, output, download, follow=follow)
+            watching = RunWatcher(self.run, output, download, follow=follow)
             await watching.watch()
         return watching.result
 
@@ -139,7 +139,7 @@ async def test_only_what_is_missing_is_sent_and_old_checkpoints_go(hosts: Hosts)
     assert (hosts.home / "driver-2.log").read_text() == "night\n" * 20_000 + "morning\n"
     lines: list[str] = []
     output = OutputReader(lambda _, text: lines.append(text), backlog=17)
-    await Watcher(hosts.run, output, follow=False).watch()
+    await RunWatcher(hosts.run, output, follow=False).watch()
     assert lines == ["night", "morning"]
     assert hosts.run.runs.received < 20_000
 
@@ -230,7 +230,7 @@ async def test_a_mistake_before_the_start_leaves_nothing_behind(hosts: Hosts) ->
     hosts.append("driver-2.log", "no such option\n")
     hosts.end(status="failed", exit_code=UserError.exit_code, steps=0)
     with RunDirectory(hosts.home) as lock, Download("run", hosts.home, lock) as download:
-        await Watcher(hosts.run, None, download).watch()
+        await RunWatcher(hosts.run, None, download).watch()
     assert not hosts.home.exists()
     hosts.run.delete.assert_awaited_once()
 

@@ -34,8 +34,8 @@ from paramserver.errors import UserError
 from paramserver.training import (
     Claim,
     InputCache,
-    Replica,
     Result,
+    RunReplica,
     RunWriter,
     StoredRun,
     StoredRuns,
@@ -146,7 +146,7 @@ async def test_a_standby_downloads_the_same_inputs_only_once(host: Host) -> None
         source = mock.AsyncMock()
         source.state.return_value = host.stored.state()
         source.read_part.side_effect = lambda _, part: host.stored.read_part(part)
-        replica = Replica(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
+        replica = RunReplica(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
         await replica.pull(source)
         replica.close()
         assert replica.stored.has_inputs(source.state.return_value.submission)

@@ -142,7 +142,7 @@ def followed(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
         directories.append((str(run.directory), str(download.directory)))
         raise NotReady("followed")
 
-    monkeypatch.setattr("nodes.cli.attached.Watcher", watcher)
+    monkeypatch.setattr("nodes.cli.attached.RunWatcher", watcher)
     return directories
 
 
