@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     )
     from paramserver.training.detached.host import DriverHost, state_for_driver
     from paramserver.training.detached.input_cache import InputCache
-    from paramserver.training.detached.replication import PinnedStorage, RunReplica, term_of
+    from paramserver.training.detached.replication import PinnedStorage, StoredCopy, term_of
     from paramserver.training.detached.service import StoredRunService
     from paramserver.training.detached.stored import (
         CHECKPOINT_PREFIX,

@@ -12,7 +12,7 @@ from paramserver.config import ClusterConfig
 from paramserver.errors import LockLost, ParamserverError
 from paramserver.peer.daemon.messages import Appointment, DriverEndpoint, PollDuties
 from paramserver.peer.driver_process import MIN_START_TIMEOUT
-from paramserver.training import Claim, RunReplica, RunState, state_for_driver, term_of
+from paramserver.training import Claim, RunState, StoredCopy, state_for_driver, term_of
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class DriverRunner:
     def __init__(
         self,
         appointment: Appointment,
-        replica: RunReplica,
+        replica: StoredCopy,
         cluster: ClusterConfig,
         run_driver: RunDriver,
         changes: Notifier,

@@ -12,7 +12,7 @@ from paramserver.base import MIN_RETRY_DELAY, MIN_TRANSFER_RATE
 from paramserver.checkpoint import Directory
 from paramserver.errors import StorageFailed
 from paramserver.rpc import Request, Response, await_response
-from paramserver.training import InputCache, PinnedStorage, RunReplica, StoredRunService
+from paramserver.training import InputCache, PinnedStorage, StoredCopy, StoredRunService
 from paramserver.training.detached.messages import ReadStates, StoredStates
 
 PIN_ATTEMPTS = 25
@@ -41,7 +41,7 @@ class Readers:
     def __init__(
         self,
         storage: Directory,
-        replica: RunReplica,
+        replica: StoredCopy,
         patience: float,
         on_change: Callable[[], None],
         cache: InputCache | None = None,

@@ -47,7 +47,7 @@ from paramserver.peer.daemon.messages import (
 )
 from paramserver.peer.daemon.readers import Readers
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
-from paramserver.training import InputCache, RunReplica, StoredRuns, term_of
+from paramserver.training import InputCache, StoredCopy, StoredRuns, term_of
 
 log = logging.getLogger(__name__)
 
@@ -115,7 +115,7 @@ class Daemon:
         self._now = asyncio.get_running_loop().time
         self._changes = Notifier()
         self._calls = StorageCalls(storage, cluster.recovery_timeout)
-        self._replica = RunReplica(storage, run, scratch, cache)
+        self._replica = StoredCopy(storage, run, scratch, cache)
         self._readers = Readers(
             storage, self._replica, cluster.recovery_timeout, self._on_change, cache
         )

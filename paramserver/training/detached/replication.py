@@ -2,7 +2,7 @@
 
 The invariant is that a storage always holds every file of its newest `RunState`, and that a new term
 starts from that state and from nothing else. A copy therefore writes the files first, then the state,
-and only then deletes what the state does not need. It has no log of checkpoints: `RunReplica.promote`
+and only then deletes what the state does not need. It has no log of checkpoints: `StoredCopy.promote`
 writes one that ends with the state's checkpoint. So the run's files are never older than the checkpoint
 from which it resumes.
 
@@ -125,7 +125,7 @@ class PinnedStorage(View):
         self.delete([f"{PINS}/{key}" for key in sorted(unused)])
 
 
-class RunReplica:
+class StoredCopy:
     """One host's copy of a run.
 
     Args:

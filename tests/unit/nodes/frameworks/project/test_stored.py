@@ -35,8 +35,8 @@ from paramserver.training import (
     Claim,
     InputCache,
     Result,
-    RunReplica,
     RunWriter,
+    StoredCopy,
     StoredRun,
     StoredRuns,
     StoredRunService,
@@ -146,7 +146,7 @@ async def test_a_standby_downloads_the_same_inputs_only_once(host: Host) -> None
         source = mock.AsyncMock()
         source.state.return_value = host.stored.state()
         source.read_part.side_effect = lambda _, part: host.stored.read_part(part)
-        replica = RunReplica(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
+        replica = StoredCopy(LocalDirectory(host.root).sub(folder), "run", host.root, cache)
         await replica.pull(source)
         replica.close()
         assert replica.stored.has_inputs(source.state.return_value.submission)
