@@ -324,11 +324,10 @@ async def test_stalled_uploads_are_closed_to_free_memory(brings: bytes) -> None:
         serving(reply_with_size, budget=budget) as server,
         connected(server.address) as honest,
     ):
-        stalled = []
-        for _ in range(12):
-            raw = await stack.enter_async_context(raw_client(server.address))
+        # All connect first. On a busy machine, an early upload would else be closed before the last.
+        stalled = [await stack.enter_async_context(raw_client(server.address)) for _ in range(12)]
+        for raw in stalled:
             raw.send(frame(Query("x"), 1, body=b"half", announce=size))
-            stalled.append(raw)
         await until(lambda: budget.shortfall == 8 * size)
         asked = asyncio.create_task(honest.request(Query("x"), [bytes(size)], timeout=10))
         while not asked.done():
