@@ -22,6 +22,7 @@ INCLUDE_HELP = "Also send this file or directory, such as data that git ignores;
 EXCLUDE_HELP = "Do not send this file or directory; repeatable."
 DETACH_HELP = "With --on ssh, hand the run to its hosts, print its name, and exit."
 LISTEN_HELP = "Let workers on other machines join at this address; needs a secret file."
+WARN_ONLY_HELP = "Only warn if this check fails: admission, repeat, split or drift; repeatable."
 
 
 def run(
@@ -32,6 +33,9 @@ def run(
     listen: Annotated[str | None, options.peer_option(LISTEN_HELP, "HOST:PORT")] = None,
     insecure: Insecure = None,
     detach: Annotated[bool, typer.Option("--detach", help=DETACH_HELP)] = False,
+    warn_only: Annotated[
+        list[str] | None, typer.Option(help=WARN_ONLY_HELP, metavar="CHECK")
+    ] = None,
 ) -> None:
     """Train with workers that run a PyTorch or JAX script.
 
@@ -60,6 +64,7 @@ def run(
     with foreground(result, json_=given.json_, progress=given.progress) as command:
         flags = listener_flags(listen, None, insecure, None) | given.flags()
         flags |= {"project.include": include or None, "project.exclude": exclude or None}
+        flags["warn_only"] = warn_only or None
         if command.rejoin(given, detach=detach):
             return
         target, checkpoint = command.open_run(given.output, given.resume)

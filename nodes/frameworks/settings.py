@@ -31,6 +31,9 @@ LISTENER_KEYS = ("host", "port", "advertise", "insecure")
 They are never restored from a checkpoint, so that only the user's own options can open a run.
 """
 
+CheckName = Literal["admission", "repeat", "split", "drift"]
+"""A check that `ScriptConfig.warn_only` can turn into a warning."""
+
 
 class ProjectConfig(Section):
     """The section ``project``: the files that a script's workers get.
@@ -62,6 +65,8 @@ class ScriptConfig(RunSettings):
         wait_for_main: Whether the workers wait for the main worker, and for its successor if it is
             lost. With `false`, they train on and skip the code under `is_main`, at most until the last
             step of their loop. The result names those steps.
+        warn_only: The checks that only warn, instead of refusing the script or turning a worker away:
+            any of `"admission"`, `"repeat"`, `"split"` and `"drift"`. The result names a failed one.
         train: Microbatches, local steps, compression and restarts.
         diloco: The outer optimizer of the mode `"diloco"`.
         cluster: The peers, replication and timeouts. Each worker runs the script.
@@ -75,11 +80,12 @@ class ScriptConfig(RunSettings):
     """
 
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|project\."
-    MUTABLE_KEYS: ClassVar[str] = rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$"
+    MUTABLE_KEYS: ClassVar[str] = rf"{RunSettings.MUTABLE_KEYS}|wait_for_main$|warn_only$"
 
     mode: Literal["gradient", "diloco"] = "gradient"
     seed: Annotated[int, Field(ge=0, lt=1 << 63)] = 0
     wait_for_main: bool = True
+    warn_only: list[CheckName] = Field(default_factory=list)
     project: ProjectConfig = Field(default_factory=ProjectConfig)
 
     @property

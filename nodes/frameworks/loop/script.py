@@ -89,6 +89,7 @@ class Script:
         is_local: True if there are no other workers, because the script was started with ``python``.
         rehearsal: The group, if ``paramserver check`` has started the run.
         settings: The run's settings, or None without a run.
+        warn_only: See `ScriptConfig.warn_only`.
         takes_local_steps: True if the run trains with DiLoCo.
         loops: The open loops, outermost first, after one entry for the script itself.
         skipped_steps: The number of steps that the run had taken when this worker joined.
@@ -111,6 +112,7 @@ class Script:
         self.is_local = isinstance(self._group, LocalGroup)
         self.rehearsal = self._group if isinstance(self._group, Rehearsal) else None
         self.settings = self._group.settings
+        self.warn_only = self.settings.warn_only if self.settings else []
         self.takes_local_steps = self.settings is not None and self.settings.mode == "diloco"
         self.loops = [Loop(())]
         self.skipped_steps = 0

@@ -19,6 +19,7 @@ from tests.harness.checkpoints import unwritten
         (["mode=diloco", "diloco.overlap=false"], "diloco.overlap.*only to recipes"),
         (["cluster.peers=2", "cluster.shards=1"], "either peers, or shards and workers"),
         (["mode=average"], "mode.*diloco"),
+        (['warn_only=["all"]'], "warn_only.*admission"),
     ],
 )
 def test_settings_without_an_effect_are_refused(sets: list[str], message: str) -> None:
@@ -47,6 +48,12 @@ def test_settings_survive_a_resume() -> None:
 def test_the_method_cannot_change_on_resume(change: str) -> None:
     with pytest.raises(ConfigurationError, match=f"{change.partition('=')[0]}: cannot change"):
         load_script_config([change], {}, checkpoint_with())
+
+
+def test_a_resume_can_turn_a_check_into_a_warning() -> None:
+    stored = checkpoint_with('warn_only=["split"]')
+    assert load_script_config([], {}, stored).warn_only == ["split"]
+    assert load_script_config([], {"warn_only": ["drift"]}, stored).warn_only == ["drift"]
 
 
 def test_a_checkpoint_cannot_open_the_run_to_other_machines() -> None:
