@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from nodes.frameworks.state.variables import MAX_ELEMENTS, fingerprint
+from nodes.frameworks.torch.internals import CHILD_TABLE, TENSOR_TABLES
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -17,8 +18,6 @@ Key = tuple[Any, ...]
 _MAX_DEPTH = 4
 _MAX_ENTRIES = 1000
 _MAX_BYTES = 1 << 20
-_REGISTERED = ("_parameters", "_buffers")
-"""The dicts of a module whose tensors the run itself watches."""
 
 
 class Tallies:
@@ -84,7 +83,7 @@ class Tallies:
 def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, Any], Any, Any]]:
     """Yield the key, parent and value of all that may be a tally, and a mark that changes with it."""
     for name, value in parent.items():
-        if name == "_modules":  # whose metrics the adapter combines
+        if name == CHILD_TABLE:  # whose metrics the adapter combines
             continue
         if isinstance(value, dict) and len(path) < _MAX_DEPTH and len(value) < _MAX_ENTRIES:
             yield from _walk(value, (*path, name))
@@ -99,5 +98,8 @@ def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, An
             )
         elif hasattr(type(value), "metric_state"):  # a metric of torchmetrics, or a collection
             yield (*path, name), parent, value, fingerprint(value.metric_state, TORCH, MAX_ELEMENTS)
-        elif TORCH.is_tensor(value) and value.nbytes <= _MAX_BYTES and path[-1] not in _REGISTERED:
+        elif (
+            TORCH.is_tensor(value) and value.nbytes <= _MAX_BYTES and path[-1] not in TENSOR_TABLES
+        ):
+            # The run itself watches the registered tensors.
             yield (*path, name), parent, value, fingerprint(value, TORCH)

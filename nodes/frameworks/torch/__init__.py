@@ -11,6 +11,7 @@ The part that does not depend on the framework is in `nodes.frameworks.loop`.
 - `embedding` has the modules whose rows are on the shards. `row_sources` and `sparse_tables` supply
   those rows and collect their gradients.
 - `model_file` loads a trained model from its file.
+- `internals` has every use of PyTorch's private names.
 """
 
 from paramserver.base import import_optional

@@ -16,6 +16,7 @@ from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
 from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
@@ -62,8 +63,7 @@ class TorchBackend(Backend):
             parameters=sum(parameter.numel() for parameter in trainable),
             microbatches=microbatches,
             uses_batch_statistics=any(
-                isinstance(module, torch.nn.modules.batchnorm._BatchNorm)
-                for module in self._modules.values()
+                internals.is_batch_norm(module) for module in self._modules.values()
             ),
             row_slices=row_slices,
         )
@@ -147,7 +147,7 @@ class TorchBackend(Backend):
             weight = float(weight.detach() if isinstance(weight, torch.Tensor) else weight)
         value = loss.detach().reshape(()).float()
         if scaler := next((one for one in self._scalers if one.is_enabled()), None):
-            value = value / scaler._get_scale_async()
+            value = value / internals.scale_of(scaler)
         factor = microbatch.record_loss(value, weight, reduction)
         if not isinstance(factor, torch.Tensor) and not factor:
             return
@@ -171,7 +171,7 @@ class TorchBackend(Backend):
                 leaf.grad = None
                 if not context.step:
                     self._unknown[id(leaf)] = weakref.ref(leaf), _sample(leaf)
-        is_shared = any(node._sequence_nr() < self._first_node for node in nodes)
+        is_shared = any(internals.node_number(node) < self._first_node for node in nodes)
         if (
             is_shared and context.step
         ):  # it is too late to refuse, and the step needs this graph too
@@ -187,7 +187,7 @@ class TorchBackend(Backend):
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
         """Let the block compute a probe, which leaves no gradient in unregistered tensors."""
-        self._first_node = torch.autograd._get_sequence_nr()
+        self._first_node = internals.next_node_number()
         probe.rounding = max(rounding_of(parameter.dtype) for parameter in self._names)
         if any(parameter.is_cuda for parameter in self._names):  # where it is cuDNN's default
             probe.rounding = max(probe.rounding, ROUNDING["tfloat32"])
@@ -256,7 +256,7 @@ class TorchBackend(Backend):
             tensors[name] = parameter, "trained" if is_trained else "averaged"
         for prefix, module in self._modules.items():
             for name, buffer in module.named_buffers(recurse=False):
-                is_cache = name in getattr(module, "_non_persistent_buffers_set", ())
+                is_cache = not internals.is_persistent(module, name)
                 if TORCH.is_tensor(buffer) and not is_cache:
                     tensors[f"{prefix}.{name}"] = buffer, "buffer"
         return tensors

@@ -22,6 +22,7 @@ import numpy as np
 import torch
 
 from nodes.frameworks.loop import Microbatch
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -73,7 +74,7 @@ class BufferWatch:
         self._module = module
         self._name = name
         self._label = label
-        is_persistent = name not in getattr(module, "_non_persistent_buffers_set", ())
+        is_persistent = internals.is_persistent(module, name)
         self.kind: Literal["unknown", "cache", "counter", "state"] = "unknown"
         self._max_elements = MAX_COUNTER_ELEMENTS
         self.is_late = is_late
@@ -93,7 +94,7 @@ class BufferWatch:
     def tensor(self) -> Any:
         """The buffer's current tensor, or None if the module has cleared or deleted it."""
         try:
-            return self._module._buffers[self._name]
+            return internals.buffers_of(self._module)[self._name]
         except KeyError:
             return None
 
@@ -141,7 +142,7 @@ class BufferWatch:
             if tensor.shape != values.shape:
                 tensor.data = torch.empty_like(values)
             tensor.detach().copy_(values)
-        self._module._buffers[self._name] = tensor
+        internals.buffers_of(self._module)[self._name] = tensor
         self._known = _Known(tensor, _version(tensor), values)
 
     def assign(self, values: Any) -> None:
@@ -150,7 +151,7 @@ class BufferWatch:
         if tensor is not None and tensor.shape == values.shape and not tensor.is_inference():
             tensor.detach().copy_(values)
         else:
-            self._module._buffers[self._name] = values
+            internals.buffers_of(self._module)[self._name] = values
 
     def note_common_change(self, values: Any) -> None:
         """Warn if the ``values`` on which several microbatches agree look like those of a counter.
@@ -261,7 +262,7 @@ def _version(tensor: Any) -> int:
     """Return the number of writes to a tensor. One that was created in inference mode has no count."""
     if tensor is None or torch.nn.parameter.is_lazy(tensor) or tensor.is_inference():
         return -1
-    return int(tensor._version)
+    return internals.version_of(tensor)
 
 
 def _differ(now: Any, before: Any) -> Any:

@@ -23,17 +23,13 @@ from typing import Any
 import torch
 
 from nodes.frameworks.loop import Microbatch
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffer_watch import BufferWatch
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-
-
-def is_normalization(module: Any) -> bool:
-    """Return True for PyTorch's batch and instance normalization layers."""
-    return isinstance(module, torch.nn.modules.batchnorm._NormBase)
 
 
 class Buffers:
@@ -55,7 +51,9 @@ class Buffers:
 
     def find(self, modules: dict[str, Any]) -> None:
         """Watch the buffers that the modules have now, and keep what is known about them."""
-        self._norms = [m for m in modules.values() if is_normalization(m) and m.track_running_stats]
+        self._norms = [
+            m for m in modules.values() if internals.is_normalization(m) and m.track_running_stats
+        ]
         self._modules = modules
         self._watches = {key: watch for key, watch in self._watches.items() if not watch.is_late}
         self._watch_all(is_late=False)
@@ -66,8 +64,8 @@ class Buffers:
         self._others = {}
         self._registered = self._count_registered()
         for prefix, module in self._modules.items():
-            for name in module._buffers.keys():  # noqa: SIM118 (TorchScript's is not a dict)
-                if not (is_normalization(module) and name in STATISTICS):
+            for name in internals.buffers_of(module).keys():  # noqa: SIM118 (TorchScript's is not a dict)
+                if not (internals.is_normalization(module) and name in STATISTICS):
                     key = f"{prefix}.{name}"
                     watch = earlier.get((module, name))
                     if watch is None:
@@ -76,7 +74,7 @@ class Buffers:
                     self._others[key] = watch
 
     def _count_registered(self) -> int:
-        return sum(len(module._buffers) for module in self._modules.values())
+        return sum(len(internals.buffers_of(module)) for module in self._modules.values())
 
     def counters(self) -> dict[str, Any]:
         """Return a copy of each buffer that is not persistent, and has turned out to be a counter."""
@@ -95,7 +93,7 @@ class Buffers:
             )
 
     def _statistics(self, kind: str) -> list[Any]:
-        return [module._buffers[kind] for module in self._training]
+        return [internals.buffers_of(module)[kind] for module in self._training]
 
     def _gather(self) -> list[Any]:
         """Return all running means, variances and counts, as three vectors."""
@@ -105,7 +103,7 @@ class Buffers:
     def _scatter(self, vectors: Sequence[Any]) -> None:
         for kind, vector in zip(STATISTICS, vectors, strict=False):
             tensors = [tensor.data.view(-1) for tensor in self._statistics(kind)]
-            torch._foreach_copy_(tensors, vector.split([len(tensor) for tensor in tensors]))
+            internals.copy_each(tensors, vector.split([len(tensor) for tensor in tensors]))
 
     def begin(self) -> None:
         """Remember the buffers' values at the start of a loop over microbatches."""
@@ -199,9 +197,7 @@ class Buffers:
         on_host = partial(torch.tensor, device="cpu")  # the script may have another default device
         sizes = on_host([len(tensor) for tensor in self._statistics("running_mean")])
         momenta = on_host([torch.nan if m.momentum is None else m.momentum for m in self._training])
-        uncounted = [
-            not isinstance(m, torch.nn.modules.batchnorm._BatchNorm) for m in self._training
-        ]
+        uncounted = [not internals.is_batch_norm(m) for m in self._training]
         current, seen = before, counts
         for *after, new_counts in ([vector.cpu() for vector in result] for result in results):
             calls = new_counts - counts

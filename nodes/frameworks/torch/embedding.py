@@ -11,6 +11,7 @@ from pydantic import ValidationError
 from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.row_sources import RowSource, RunRows, StoredRows, TableRows
 from paramserver.base import Floats
 from paramserver.config import RowsSpec, SparseOptimizer, format_spec_error, ids_of
@@ -304,7 +305,7 @@ def row_modules(model: torch.nn.Module) -> dict[str, RowModule]:
     A module that occurs several times in the model is returned only once.
     """
     return {
-        path.replace("_orig_mod.", "") or "embedding": module
+        internals.plain_name(path) or "embedding": module
         for path, module in model.named_modules()
         if isinstance(module, RowModule)
     }

@@ -18,6 +18,7 @@ import torch
 
 from nodes.frameworks.group import Collective
 from nodes.frameworks.loop import Microbatch, SubtreeSum
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers import Buffers
 from paramserver.errors import UserError
 
@@ -52,7 +53,9 @@ class TorchGradients:
         self.sizes: Sequence[int] = [parameter.numel() for parameter in self._parameters]
         self.expects_overflow = expects_overflow
         self._earlier = [parameter.grad for parameter in self._parameters]
-        self._versions = [None if grad is None else grad._version for grad in self._earlier]
+        self._versions = [
+            None if grad is None else internals.version_of(grad) for grad in self._earlier
+        ]
         self._sent: list[Any] = [None] * len(self.sizes)
         self._copying: deque[tuple[Any, Collective, int, Any]] = deque()
         self._microbatch: Microbatch | None = None
@@ -60,7 +63,9 @@ class TorchGradients:
         buffers.begin()
 
     def _read_flags(self) -> list[tuple[bool, int]]:
-        return [(parameter.requires_grad, parameter._version) for parameter in self._names]
+        return [
+            (parameter.requires_grad, internals.version_of(parameter)) for parameter in self._names
+        ]
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         """Begin to collect the gradient of a microbatch, just before the script computes it."""
@@ -114,7 +119,7 @@ class TorchGradients:
             self._parameters, self._earlier, self._versions, strict=True
         ):
             if parameter.grad is not earlier or (
-                earlier is not None and earlier._version != version
+                earlier is not None and internals.version_of(earlier) != version
             ):
                 raise UserError(
                     f"the gradient of {self._names[parameter]} was changed in the loop over the "

@@ -7,7 +7,6 @@ first, so a microbatch is the same whichever worker or process loads it.
 
 from __future__ import annotations
 
-import contextlib
 import warnings
 import weakref
 from collections import deque
@@ -22,6 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate, get_w
 from nodes.frameworks import data
 from nodes.frameworks.data import BatchSource, Part, Predict, Probe, StepExamples
 from nodes.frameworks.state import Framework, Generators
+from nodes.frameworks.torch import internals
 
 PROBED_EXAMPLES = 32
 """A small batch is probed repeatedly, until so many examples have had the chance to differ."""
@@ -130,8 +130,7 @@ class _Prefetcher:
         return result
 
     def close(self) -> None:
-        with contextlib.suppress(AttributeError):
-            self._iterator._shutdown_workers()
+        internals.stop_loader_processes(self._iterator)
 
 
 _persistent: weakref.WeakKeyDictionary[Any, _Prefetcher] = weakref.WeakKeyDictionary()

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from nodes.frameworks.loop import ROUNDING, Microbatch
+from nodes.frameworks.torch import internals
 
 UNIFORM, NORMAL = 0.55, 0.5
 """What replaces uniform and normal noise. Zero would hide the terms that the noise multiplies."""
@@ -42,7 +42,7 @@ def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
 
     with contextlib.ExitStack() as stack:
         for module in modules:  # these are hooks, because the block may call model.train()
-            if isinstance(module, torch.nn.modules.batchnorm._BatchNorm):
+            if internals.is_batch_norm(module):
                 stack.enter_context(module.register_forward_pre_hook(use_running_statistics))
                 stack.enter_context(module.register_forward_hook(restore_mode, always_call=True))
         # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
@@ -51,7 +51,7 @@ def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
         yield
 
 
-class _ConstantNoise(TorchDispatchMode):
+class _ConstantNoise(internals.DispatchMode):
     """Sees every operator. One that it does not know, such as a permutation, stays random."""
 
     supports_higher_order_operators = True
@@ -67,7 +67,7 @@ class _ConstantNoise(TorchDispatchMode):
         if getattr(operator, "namespace", None) != "aten":
             return operator(*args, **kwargs)
         name = operator.overloadpacket.__name__
-        names = [argument.name for argument in operator._schema.arguments]
+        names = internals.argument_names(operator)
         given = dict(zip(names, args, strict=False)) | kwargs
         for rate in given.keys() & {"dropout", "dropout_p"}:  # of fused attention and RNNs
             given[rate] = 0.0

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
 import numpy as np
 import torch
 
+from nodes.frameworks.torch import internals
 from paramserver.base import Floats
 from paramserver.checkpoint import lookup_rows
 from paramserver.config import Ids, Keys
@@ -172,7 +173,7 @@ class TableRows:
 
         def backward(gradient: Floats) -> None:
             # An earlier pass may have failed, or have been torch.autograd.grad().
-            if (current := torch._C._current_graph_task_id()) != self._pass:
+            if (current := internals.backward_pass_id()) != self._pass:
                 self._gradients, self._pass = [], current
             self._gradients.append((ids, gradient))
 
@@ -180,7 +181,7 @@ class TableRows:
 
     def _push(self, anchor: Any) -> None:
         gradients, self._gradients, anchor.grad = self._gradients, [], None
-        if gradients and self._pass == torch._C._current_graph_task_id():
+        if gradients and self._pass == internals.backward_pass_id():
             self._table.push(*map(np.concatenate, zip(*gradients, strict=True)))
 
     def tensors(self) -> dict[str, torch.Tensor]:

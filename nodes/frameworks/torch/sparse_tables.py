@@ -28,6 +28,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.loop import Microbatch, SubtreeSum
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import ScriptConfig
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.embedding import RowModule, row_modules
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.row_sources import Lookup, RunRows, StoredRows, refuse_gradient
@@ -164,7 +165,10 @@ class SparseTables:
             grad = self._modules[name].anchor.grad
             if grad is None:
                 del self._pending[name]
-            elif pending.step != self._script.progress.steps or pending.version != grad._version:
+            elif (
+                pending.step != self._script.progress.steps
+                or pending.version != internals.version_of(grad)
+            ):
                 raise _left_over(name)
 
     def start(self) -> None:
@@ -201,7 +205,7 @@ class SparseTables:
                 block = RowBlock(block.keys, block.values * factor)
             if name in self._pending:
                 block = add_blocks(self._pending[name].block, block)
-            self._pending[name] = _Pending(block, step, module.anchor.grad._version)
+            self._pending[name] = _Pending(block, step, internals.version_of(module.anchor.grad))
 
     def report_overflow(self, optimizers: Sequence[Any]) -> None:
         """Make a GradScaler skip the step of each optimizer whose rows have an infinite gradient."""
@@ -334,7 +338,7 @@ def _needs_table(name: str, module: RowModule, groups: Sequence[Any]) -> bool:
             f"the learning rate of {name}'s parameter group would not apply to its rows: set it in the "
             "module's own optimizer"
         )
-    if is_trained and (anchor._backward_hooks or anchor._post_accumulate_grad_hooks):
+    if is_trained and internals.has_gradient_hooks(anchor):
         raise UserError(
             f"{name}.anchor has a gradient hook, which would not see the gradient of the rows: "
             "register it on the module's output"

@@ -16,14 +16,14 @@ from nodes.frameworks.state import Framework, Layout, is_generator
 from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES
+from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.embedding import row_modules
+from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.row_sources import RunRows
 
 MAX_ENTRIES = 1000
 """A module's list or dict with more entries is taken for set-up, such as a vocabulary."""
 _NUMBERS = (bool, int, float, type(None))
-_HOOKS = ("forward", "forward_pre", "backward", "backward_pre")
-_INTERNAL = frozenset(vars(torch.nn.Module()))
 
 
 @functools.cache
@@ -46,11 +46,6 @@ def _device_generator() -> Any:
     if hasattr(module, "is_initialized") and not module.is_initialized():
         return None
     return module
-
-
-def _plain(name: str) -> str:
-    """Return a tensor's name without the wrappers that ``torch.compile`` adds."""
-    return name.replace("_orig_mod.", "")
 
 
 def _parameters(optimizer: Any) -> dict[int, Any]:
@@ -144,8 +139,7 @@ class _Torch(Framework):
         return tensor.detach() if detach else tensor
 
     def label(self, value: Any) -> str:
-        compiled = type(value).__name__ == "OptimizedModule"
-        return super().label(value._orig_mod if compiled else value)
+        return super().label(internals.uncompiled(value))
 
     def role(self, value: Any) -> Role | None:
         cls = type(value)  # isinstance() would follow a weak proxy, which may be dead
@@ -168,13 +162,13 @@ class _Torch(Framework):
             # It may train tensors that belong to no module, such as a temperature.
             parameters = _parameters(value)
             # A scheduler warns if it finds that the optimizer has never stepped.
-            local = {**_gradients(parameters), "stepped": getattr(value, "_opt_called", False)}
+            local = {**_gradients(parameters), "stepped": internals.has_stepped(value)}
             own = {"parameters": parameters, LOCAL: local}
             return "optimizer", {**value.state_dict(), **own}
         if isinstance(value, torch.Generator):
             return "torch.Generator", (value.device.type, value.get_state())
         if isinstance(value, torch.Tensor) and value.is_sparse:
-            return "torch.sparse", (value._indices(), value._values(), list(value.shape))
+            return "torch.sparse", (*internals.sparse_parts(value), list(value.shape))
         if isinstance(value, torch.dtype | torch.device | torch.Size):
             size = isinstance(value, torch.Size)
             return f"torch.{type(value).__name__}", list(value) if size else str(value)
@@ -209,12 +203,14 @@ class _Torch(Framework):
                 into.add_param_group({"params": added})
 
     def begin_loop(self) -> None:
-        self.first_hook = torch.utils.hooks.RemovableHandle.next_id
+        self.first_hook = internals.next_hook_id()
 
     def frozen(self, value: Any) -> Mapping[str, Any]:
         if not isinstance(value, torch.nn.Module):
             return {}
-        frozen = {_plain(name): p for name, p in value.named_parameters() if not p.requires_grad}
+        frozen = {
+            plain_name(name): p for name, p in value.named_parameters() if not p.requires_grad
+        }
         with RunRows.hidden():
             for name, module in row_modules(value).items():
                 frozen |= {f"{name}.{key}": one for key, one in module.source.tensors().items()}
@@ -254,9 +250,7 @@ def _is_data(value: Any, depth: int = 0) -> bool:
 
 def _signature(module: Any) -> str:
     """Describe what cannot be loaded: a module's class, and the hooks that the loop has given it."""
-    tables = [getattr(module, f"_{kind}_hooks", None) for kind in _HOOKS]
-    tables += [getattr(one, "_backward_hooks", None) for one in module.parameters(recurse=False)]
-    hooks = [one for table in tables if table for one in table.items()]
+    hooks = internals.hooks_of(module)
     count = sum(key >= TORCH.first_hook and is_user_defined(hook) for key, hook in hooks)
     name = type(module).__name__
     return f"{name} with {count} hooks from the loop" if count else name
@@ -266,24 +260,24 @@ def attributes_of(module: Any) -> dict[str, Any]:
     """Return the plain attributes that a loop may change, such as a dropout rate or a pruning mask."""
     is_own, found = is_user_defined(type(module)), dict[str, Any]()
     for key, value in vars(module).items():
-        is_private = key in _INTERNAL or (key.startswith("_") and not is_own)
+        is_private = key in internals.MODULE_ATTRIBUTES or (key.startswith("_") and not is_own)
         if type(value) in (bool, int, float) or (not is_private and _is_data(value)):
             found[key] = value
     return found | {"training": module.training, "(class)": _signature(module)}
 
 
 def _capture_module(module: Any) -> dict[str, Any]:
-    state = {_plain(name): one for name, one in module.state_dict(keep_vars=True).items()}
-    buffers = {_plain(name): one for name, one in module.named_buffers()}
+    state = {plain_name(name): one for name, one in module.state_dict(keep_vars=True).items()}
+    buffers = {plain_name(name): one for name, one in module.named_buffers()}
     # A worker may have filled these from a mark or a preview, before the script cleared them.
     for prefix, owner in module.named_modules():
-        for key, buffer in owner._buffers.items():
+        for key, buffer in internals.buffers_of(owner).items():
             if buffer is None:
-                buffers[_plain(f"{prefix}.{key}".lstrip("."))] = None
+                buffers[plain_name(f"{prefix}.{key}".lstrip("."))] = None
     local = {
         "buffers": {name: one for name, one in buffers.items() if name not in state},
         "attributes": [attributes_of(one) for one in module.modules()],
-        **_gradients({_plain(name): p for name, p in module.named_parameters()}),
+        **_gradients({plain_name(name): p for name, p in module.named_parameters()}),
     }
     return {**state, LOCAL: local}
 
@@ -291,23 +285,23 @@ def _capture_module(module: Any) -> dict[str, Any]:
 def _restore_module(module: Any, tree: Any) -> None:
     state = dict(tree)
     local = state.pop(LOCAL)
-    parameters = {_plain(name): p for name, p in module.named_parameters()}
+    parameters = {plain_name(name): p for name, p in module.named_parameters()}
     for name, parameter in parameters.items():
         saved = state.get(name, parameter)
         if saved.dtype != parameter.dtype:  # load_state_dict would convert it silently
             raise TypeError(f"{name} is {parameter.dtype} here, but {saved.dtype} there")
     # A script may replace a buffer by one of another shape, clear it, or fill one that was None.
     for prefix, owner in module.named_modules():
-        for key, buffer in list(owner._buffers.items()):
-            name = _plain(f"{prefix}.{key}".lstrip("."))
+        for key, buffer in list(internals.buffers_of(owner).items()):
+            name = plain_name(f"{prefix}.{key}".lstrip("."))
             saved = state.get(name, local["buffers"].get(name, buffer))
             if saved is buffer:
                 continue
             if saved is not None and buffer is not None:
                 saved = saved.to(buffer.device)
-            owner._buffers[key] = saved
+            internals.buffers_of(owner)[key] = saved
     own = module.state_dict()
-    names = {_plain(name): name for name in own}
+    names = {plain_name(name): name for name in own}
     own.clear()  # it keeps the modules' versions in an attribute
     own.update({names.get(name, name): value for name, value in state.items()})
     module.load_state_dict(own)
@@ -325,7 +319,7 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     state, parameters = dict(tree), _parameters(optimizer)
     local, saved = state.pop(LOCAL), state.pop("parameters")
     optimizer.load_state_dict(state)
-    optimizer._opt_called = local["stepped"]
+    internals.set_stepped(optimizer, stepped=local["stepped"])
     for index, parameter in parameters.items():
         if saved[index].shape != parameter.shape:
             raise ValueError(f"parameter {index} has the shape {list(saved[index].shape)} there")

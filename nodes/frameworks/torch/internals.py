@@ -1,0 +1,142 @@
+"""Every use of PyTorch's private names. Check this module for each new version.
+
+Each name has a test of its behavior in ``test_torch_internals.py``, because a private name may change
+its meaning without an error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.utils import _python_dispatch
+
+# Modules
+
+MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
+"""The attributes that every module has."""
+TENSOR_TABLES = ("_parameters", "_buffers")
+"""The attributes in which a module keeps its registered tensors."""
+CHILD_TABLE = "_modules"
+"""The attribute in which a module keeps its children."""
+
+
+def is_batch_norm(module: Any) -> bool:
+    """Return True for PyTorch's batch normalization layers."""
+    return isinstance(module, torch.nn.modules.batchnorm._BatchNorm)
+
+
+def is_normalization(module: Any) -> bool:
+    """Return True for PyTorch's batch and instance normalization layers."""
+    return isinstance(module, torch.nn.modules.batchnorm._NormBase)
+
+
+def buffers_of(module: Any) -> Any:
+    """Return the writable table of a module's own buffers, including those that are None."""
+    return module._buffers
+
+
+def is_persistent(module: Any, name: str) -> bool:
+    """Return True if a module's buffer belongs to its ``state_dict``."""
+    return name not in getattr(module, "_non_persistent_buffers_set", ())
+
+
+def hooks_of(module: Any) -> list[tuple[int, Any]]:
+    """Return the forward and backward hooks of a module and its own parameters, with their ids."""
+    names = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+    tables = [getattr(module, name, None) for name in names]
+    tables += [getattr(one, "_backward_hooks", None) for one in module.parameters(recurse=False)]
+    return [one for table in tables if table for one in table.items()]
+
+
+def next_hook_id() -> int:
+    """Return the id of the next hook that will be registered. The ids increase."""
+    return int(torch.utils.hooks.RemovableHandle.next_id)
+
+
+def uncompiled(value: Any) -> Any:
+    """Return the module that ``torch.compile`` has wrapped, and any other value as it is."""
+    return value._orig_mod if type(value).__name__ == "OptimizedModule" else value
+
+
+def plain_name(name: str) -> str:
+    """Return the name of a tensor or a module without the wrappers that ``torch.compile`` adds."""
+    return name.replace("_orig_mod.", "")
+
+
+# Tensors
+
+
+def version_of(tensor: Any) -> int:
+    """Return a counter that increases with each write to a tensor, except through ``.data``."""
+    return int(tensor._version)
+
+
+def sparse_parts(tensor: Any) -> tuple[Any, Any]:
+    """Return the indices and the values of a sparse tensor, without coalescing it."""
+    return tensor._indices(), tensor._values()
+
+
+def copy_each(targets: Sequence[Any], sources: Sequence[Any]) -> None:
+    """Copy each source into its target. On a GPU, that takes one kernel."""
+    torch._foreach_copy_(targets, sources)
+
+
+# Autograd
+
+
+def has_gradient_hooks(tensor: Any) -> bool:
+    """Return True if a hook receives a tensor's gradient, before or after it is accumulated."""
+    return bool(tensor._backward_hooks or tensor._post_accumulate_grad_hooks)
+
+
+def next_node_number() -> int:
+    """Return the number of the next autograd node that this thread creates. The numbers increase."""
+    return int(torch.autograd._get_sequence_nr())
+
+
+def node_number(node: Any) -> int:
+    """Return the number of an autograd node. That of a leaf is larger than all others."""
+    return int(node._sequence_nr())
+
+
+def backward_pass_id() -> int:
+    """Return a number that identifies the backward pass in progress."""
+    return int(torch._C._current_graph_task_id())
+
+
+# Operators
+
+DispatchMode: Any = _python_dispatch.TorchDispatchMode
+"""The base class of a context manager that sees every operator, below autograd."""
+
+
+def argument_names(operator: Any) -> list[str]:
+    """Return the names of the arguments of an operator that a `DispatchMode` has seen."""
+    return [argument.name for argument in operator._schema.arguments]
+
+
+# Optimizers, scalers and loaders
+
+
+def has_stepped(optimizer: Any) -> bool:
+    """Return the flag by which a scheduler knows that its optimizer has made a step."""
+    return bool(getattr(optimizer, "_opt_called", False))
+
+
+def set_stepped(optimizer: Any, *, stepped: bool) -> None:
+    """Set the flag that `has_stepped` returns."""
+    optimizer._opt_called = stepped
+
+
+def scale_of(scaler: Any) -> Any:
+    """Return the scale of an enabled GradScaler as a tensor, without waiting for its device."""
+    return scaler._get_scale_async()
+
+
+def stop_loader_processes(iterator: Any) -> None:
+    """End the processes of a ``DataLoader``'s iterator, if it has any."""
+    with contextlib.suppress(AttributeError):
+        iterator._shutdown_workers()
