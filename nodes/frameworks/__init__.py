@@ -12,6 +12,7 @@ protocol for that is in `paramserver.training.replica`.
 - `driver` starts the workers, shows the main worker's output, and keeps the state files.
 - `project` sends the user's files to the workers, and returns what the main worker writes.
 - `check` rehearses failures in short runs, for `paramserver check`.
+- `memory` recognizes that a script has run out of memory, and keeps the sizes that fit.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
 - `settings` has the settings of `paramserver run`, and `command` finds the script's file or module.

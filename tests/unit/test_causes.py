@@ -40,6 +40,7 @@ SEARCHES = "startswith|endswith|find|search|match|fullmatch"
 CANDIDATE = re.compile(rf"[=!]=| in |\.({SEARCHES})\(")
 FOREIGN_TEXT = {
     "kernels/paramserver_kernels/device/device.py": "pyopencl",
+    "nodes/frameworks/memory.py": "PyTorch and JAX",
     "nodes/frameworks/project/copy.py": "the user's script",
     "nodes/frameworks/worker/torchrun.py": "Python",
     "paramserver/peer/launch/managers/kubernetes/statuses.py": "Kubernetes",
