@@ -52,6 +52,11 @@ class TorchBackend(Backend):
         self._find_tensors()
         if problems := list(self._problems()):
             raise UserError("; ".join(problems))
+        for module in self._modules.values():
+            # On some CPUs, a 4-bit layer of bitsandbytes repacks itself when it is evaluated. That
+            # rounds its scales for good, so the model would depend on which worker has evaluated it.
+            if hasattr(module, "support_avx512bf16_for_cpu"):
+                module.support_avx512bf16_for_cpu = False
         trainable = [parameter for parameter in self._names if parameter.requires_grad]
         device = next(iter(trainable or self._names)).device
         for scaler in self._scalers:  # this sets up its state, also in a worker without a loss

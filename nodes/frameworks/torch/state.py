@@ -15,7 +15,7 @@ import torch
 from nodes.frameworks.state import Framework, Layout, is_generator
 from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 from nodes.frameworks.state.trees import is_user_defined
-from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES
+from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES, fingerprint
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.internals import plain_name
@@ -245,7 +245,9 @@ def _is_data(value: Any, depth: int = 0) -> bool:
         return getattr(value, "grad_fn", None) is None and value.nbytes <= MAX_ATTRIBUTE_BYTES
     if type(value) is str:
         return not os.path.isabs(value)
-    return type(value) in _NUMBERS or isinstance(value, np.number) or is_generator(value)
+    return (
+        type(value) in _NUMBERS or isinstance(value, np.number | torch.dtype) or is_generator(value)
+    )
 
 
 def _signature(module: Any) -> str:
@@ -282,6 +284,40 @@ def _capture_module(module: Any) -> dict[str, Any]:
     return {**state, LOCAL: local}
 
 
+def _unloaded(module: Any, state: Mapping[str, Any]) -> list[str]:
+    """Return the keys at which a module's state dict differs from ``state``."""
+    own = module.state_dict(keep_vars=True)
+    return [
+        key
+        for key in {**own, **state}
+        if own.get(key) is not state.get(key)
+        and fingerprint(own.get(key), TORCH) != fingerprint(state.get(key), TORCH)
+    ]
+
+
+def _load_state_dict(module: Any, saved: Mapping[str, Any]) -> None:
+    """Load a state dict, most of whose tensors are the module's own, and are filled already.
+
+    Quantized layers may reject entries that they have saved themselves. That is harmless if they end
+    up with the saved values anyway.
+    """
+    state = module.state_dict(keep_vars=True)
+    names = {plain_name(name): name for name in state}
+    state.clear()  # it keeps the modules' versions in an attribute
+    complete = {names.get(name, name): value for name, value in saved.items()}
+    state.update(complete)
+    try:
+        module.load_state_dict(state)
+    except RuntimeError:
+        for key in state.keys() - _unloaded(module, complete):
+            del state[key]
+        if state:
+            module.load_state_dict(state, strict=False)
+        differing = _unloaded(module, complete)
+        if differing:
+            raise ValueError(f"load_state_dict() does not restore {differing[0]}") from None
+
+
 def _restore_module(module: Any, tree: Any) -> None:
     state = dict(tree)
     local = state.pop(LOCAL)
@@ -300,11 +336,7 @@ def _restore_module(module: Any, tree: Any) -> None:
             if saved is not None and buffer is not None:
                 saved = saved.to(buffer.device)
             internals.buffers_of(owner)[key] = saved
-    own = module.state_dict()
-    names = {plain_name(name): name for name in own}
-    own.clear()  # it keeps the modules' versions in an attribute
-    own.update({names.get(name, name): value for name, value in state.items()})
-    module.load_state_dict(own)
+    _load_state_dict(module, state)
     for (name, one), attributes in zip(module.named_modules(), local["attributes"], strict=True):
         if (cls := attributes.pop("(class)")) != _signature(one):
             raise TypeError(f"{name} is a {_signature(one)} here, but a {cls} there")
