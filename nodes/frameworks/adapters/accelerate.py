@@ -58,8 +58,6 @@ class _Prepared(NamedTuple):
 def _prepared_by(accelerator: accelerate.Accelerator) -> _Prepared:
     """Return an accelerator's objects. Only this function uses private names of accelerate."""
     others = [*accelerator._optimizers, *accelerator._schedulers, *accelerator._custom_objects]
-    if accelerator.scaler is not None:
-        others.append(accelerator.scaler)
     return _Prepared(accelerator._models, others, accelerator._dataloaders)
 
 
@@ -193,6 +191,7 @@ class Accelerator(accelerate.Accelerator):
             *objects,
             self._loader_epochs,
             Attributes(self.project_configuration),  # which counts the calls of `save_state`
+            scaler=self.scaler,
             options=options,
             microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
         )

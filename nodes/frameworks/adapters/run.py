@@ -9,6 +9,7 @@ from nodes.frameworks.description import ROW_SLICES
 from nodes.frameworks.loop import AdapterOptions, Microbatch, check_sizes
 from nodes.frameworks.torch.backend import TorchBackend
 from nodes.frameworks.torch.run import TorchRun
+from nodes.frameworks.torch.scalers import OptionalScaler
 
 
 class AdapterRun(TorchRun):
@@ -16,6 +17,7 @@ class AdapterRun(TorchRun):
 
     Args:
         *objects: As for ``prepare``.
+        scaler: The library's GradScaler, or None. That may differ between the workers.
         options: How the library's loop differs from a script's own.
         microbatches: As for ``prepare``.
         max_microbatch_size: As for ``prepare``.
@@ -27,12 +29,13 @@ class AdapterRun(TorchRun):
     def __init__(
         self,
         *objects: Any,
+        scaler: Any = None,
         options: AdapterOptions,
         microbatches: int | None = None,
         max_microbatch_size: int | None = None,
     ) -> None:
         check_sizes(microbatches, max_microbatch_size)
-        backend = TorchBackend(objects, microbatches, ROW_SLICES)
+        backend = TorchBackend([*objects, OptionalScaler(scaler)], microbatches, ROW_SLICES)
         super().__init__(backend, options, max_microbatch_size)
 
     @property

@@ -9,6 +9,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `context` tracks where the script is within a step, and `phase` has the saved state of a `Run`.
 - `splitting` divides a step into microbatches.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
+- `scaling` makes the workers agree on a loss scale.
 - `metrics` collects what the script logs for a step or a validation.
 - `body` executes that loop's body, also as a probe, whose result `measurements` summarizes.
 - `checks` and `split_check` verify with probes that a step does not depend on the workers.

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from nodes.frameworks.data import BatchSource, Predict, open_source
 from nodes.frameworks.description import Description
+from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.sums import Gradients, Microbatch
 from nodes.frameworks.state import Framework, Generators, is_generator
 
@@ -57,6 +58,7 @@ class Backend(ABC):
         objects: What a joining worker and a checkpoint need, such as the model and the optimizer.
         description: What the driver must know about the script.
         generators: The script's own random generators, which are seeded for each microbatch.
+        scaling: The script's loss scale.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class Backend(ABC):
         self.framework = framework
         self.objects = objects
         self.description = description
+        self.scaling = LossScaling()
         self.generators = [one for one in objects if is_generator(one)]
 
     def _add_generators(self, values: Iterable[Any]) -> None:

@@ -155,6 +155,8 @@ class Batch:
         if count is not None:  # only now, because the checks may change the parts and the workers
             self.counts = self._add_up(count)
         parts = len(self._spans)
+        scaling = context.backend.scaling
+        scaling.agree(self._script.workers, self._step, steps_alone=context.steps_alone)
         gradients = context.new_gradients()
         rounds = self._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
@@ -163,7 +165,7 @@ class Batch:
         whole = self.size / examples if rounds else 1.0
         try:
             total, records = yield from self._reduce(place, history, parts, own, gradients)
-            while self._needs_repeats(records):
+            while self._needs_repeats(records) or self._backs_off(total, records):
                 gradients.close()
                 while self._to_repeat:
                     yield from self._body.repeat(self._to_repeat.pop(0))
@@ -175,7 +177,10 @@ class Batch:
             scale = (
                 unit / weight if weight and not any(record.sums for record in records) else whole
             )
-            gradients.apply(total.arrays, scale, [record.tree for record in records])
+            has_overflow = self._has_mixed_overflow(total, records)
+            gradients.apply(total.arrays, scale / scaling.factor, [one.tree for one in records])
+            if has_overflow:
+                scaling.discard(self._step)
         finally:
             gradients.close()
             self._to_repeat.clear()
@@ -219,6 +224,22 @@ class Batch:
         if len(records) == 1 and self._context.steps_alone and not records[0].is_invalid:
             return False
         return any(record.needs_repeats for record in records)
+
+    def _has_mixed_overflow(self, total: Total, records: Sequence[_Record]) -> bool:
+        """Return True if the gradient is not finite, and only some of the workers would skip it."""
+        backend = self._context.backend
+        if not backend.scaling.is_mixed:
+            return False
+        tables = [one for record in records for one in backend.row_gradients(record.tree).values()]
+        return not (_is_finite(total) and all(is_finite(rows.ravel()) for _, rows in tables))
+
+    def _backs_off(self, total: Total, records: Sequence[_Record]) -> bool:
+        """Lower the loss scale and return True, if that may cure a `_has_mixed_overflow`."""
+        return (
+            self._has_mixed_overflow(total, records)
+            and all(math.isfinite(record.means + record.sums) for record in records)
+            and self._context.backend.scaling.back_off()
+        )
 
     def _reduce(
         self,

@@ -121,6 +121,7 @@ class SavedBoundary(TypedDict):
         length: The iteration at which the innermost loop is expected to end, if there is a clue.
         source: The result of `BatchSource.state`, within a loop over batches.
         iterator: The name of the script's variable from which that loop draws, if it is an iterator.
+        loss_scale: The scale of the saved gradients; see `LossScaling.own`.
         suspects: The hashes of the unregistered variables.
     """
 
@@ -131,4 +132,5 @@ class SavedBoundary(TypedDict):
     length: int | None
     source: Any
     iterator: str | None
+    loss_scale: float
     suspects: dict[str, int]

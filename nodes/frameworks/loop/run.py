@@ -126,6 +126,7 @@ class Run:
             backend.tensors()  # which refuses what DiLoCo cannot train
             outer = OuterOptimizer(script.settings.diloco.build_optimizer())
             objects.append(outer)
+        script.scaling = backend.scaling
         phase = script.prepare(objects, backend.description, seed)
         splitter = StepSplitter(
             script,

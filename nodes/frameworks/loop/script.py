@@ -36,6 +36,7 @@ from nodes.frameworks.loop.drift import Drift
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
+from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.workers import NEWCOMER, Workers
 from nodes.frameworks.state import (
     Framework,
@@ -96,6 +97,7 @@ class Script:
         admission_seconds: The duration of the last admission check.
         loop_check_seconds: The duration of the last check of a loop over microbatches.
         kind: This worker's `Description.kind`.
+        scaling: The loss scale of the latest ``prepare``.
         saved: The boundary of the last state or preview that this worker has got.
         saved_source: The position in the data at which this worker has joined, until it is there.
         check_state: A weak reference to a method that raises an error if the state must not be saved.
@@ -126,6 +128,7 @@ class Script:
         self.saved: SavedBoundary
         self.budget, self.kind = Budget(), ""
         self._drift = Drift(self.state, self.workers, self.budget)
+        self.scaling = LossScaling()
         self.saved_source: Any = None
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
         self.before_save: Callable[[], None] = lambda: None
@@ -519,6 +522,7 @@ class Script:
         assert self._snapshot is not None
         saved = self.saved
         self.state.load(self._snapshot, final=True)
+        self.scaling.convert_from(saved["loss_scale"])
         if not saved["in_loop"]:  # the code after the last loop is going to run again
             self.mark((self.target[0], END))
         for phase in self.progress.phases.values():
@@ -572,6 +576,7 @@ class Script:
             length=loop.length,
             source=self.saved_source,
             iterator=None,
+            loss_scale=self.scaling.own,
             suspects=self._saved_suspects or suspects.fingerprints(self.state),
         )
         if loop.source is None or self._position[-1] == END:

@@ -14,6 +14,7 @@ from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
 from nodes.frameworks.loop.context import StepContext
+from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.torch import internals
@@ -21,6 +22,7 @@ from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.noise import rounding_of, without_noise
+from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH, attributes_of
 from paramserver.errors import UserError
@@ -45,9 +47,8 @@ class TorchBackend(Backend):
         self._unknown_grads: dict[Any, Any] = {}  # their gradients from before the current probe
         self._first_node = 0  # autograd's sequence number at the start of that probe
         self._probed_loop: tuple[int, int] | None = None  # where a probe's backward last succeeded
-        self._scalers = [
-            one for one in given + self._helpers if isinstance(one, torch.amp.GradScaler)
-        ]
+        self._tables = tables_of(script_of(TORCH))
+        self._scalers = GradScalers(given + self._helpers, self._tables)
         self._buffers = Buffers()
         self._find_tensors()
         if problems := list(self._problems()):
@@ -59,12 +60,13 @@ class TorchBackend(Backend):
                 module.support_avx512bf16_for_cpu = False
         trainable = [parameter for parameter in self._names if parameter.requires_grad]
         device = next(iter(trainable or self._names)).device
-        for scaler in self._scalers:  # this sets up its state, also in a worker without a loss
+        # This sets up a scaler's state, also in a worker without a loss.
+        for scaler in self._scalers.enabled:
             scaler.scale(torch.zeros((), device=device))
         description = Description(
             framework="torch",
             device=_device_name(device),
-            kind=_device_name(device),
+            kind=_device_name(device) + (" with loss scaling" if self._scalers.enabled else ""),
             parameters=sum(parameter.numel() for parameter in trainable),
             microbatches=microbatches,
             uses_batch_statistics=any(
@@ -72,9 +74,9 @@ class TorchBackend(Backend):
             ),
             row_slices=row_slices,
         )
-        self._tables = tables_of(script_of(TORCH))
         description = self._tables.register(given, description)
         super().__init__(TORCH, self._objects, description)
+        self.scaling = LossScaling(self._scalers)
         modules = self._modules.values()
         self.generators += [one for m in modules for one in vars(m).values() if is_generator(one)]
         self._add_generators(given + self._helpers)
@@ -113,6 +115,8 @@ class TorchBackend(Backend):
                     )
         self._modules = {name: module for module, name in modules.items()}
         self._buffers.find(self._modules)
+        self._scalers.parameters = self._names
+        self._scalers.optimizers = self._optimizers
         self._optimized = self._count_optimized()
 
     def _count_optimized(self) -> int:
@@ -151,7 +155,7 @@ class TorchBackend(Backend):
         elif weight is not None:
             weight = float(weight.detach() if isinstance(weight, torch.Tensor) else weight)
         value = loss.detach().reshape(()).float()
-        if scaler := next((one for one in self._scalers if one.is_enabled()), None):
+        if scaler := next(iter(self._scalers.enabled), None):
             value = value / internals.scale_of(scaler)
         factor = microbatch.record_loss(value, weight, reduction)
         if not isinstance(factor, torch.Tensor) and not factor:
@@ -163,7 +167,7 @@ class TorchBackend(Backend):
                 context, microbatch, loss * (factor * microbatch.loss_scale / scale), options
             )
         else:
-            self._collecting.backward(loss * factor, options)
+            self._collecting.backward(loss * (factor * self.scaling.factor), options)
 
     def _probe_backward(
         self, context: StepContext, probe: Microbatch, loss: Any, options: dict[str, Any]
@@ -238,10 +242,10 @@ class TorchBackend(Backend):
         self._collecting = GradientsWithRows(
             self._tables,
             self._optimizers,
-            next((scaler for scaler in self._scalers if scaler.is_enabled()), None),
+            next(iter(self._scalers.enabled), None),
             self._names,
             self._buffers,
-            expects_overflow=any(scaler.is_enabled() for scaler in self._scalers),
+            expects_overflow=bool(self._scalers.enabled) or self.scaling.is_mixed,
             stays_on_device=stays_on_device,
         )
         return self._collecting

@@ -136,6 +136,11 @@ def scale_of(scaler: Any) -> Any:
     return scaler._get_scale_async()
 
 
+def has_unscaled(scaler: Any, optimizer: Any) -> bool:
+    """Return True if a GradScaler has unscaled or stepped an optimizer since its last update."""
+    return id(optimizer) in scaler._per_optimizer_states
+
+
 def stop_loader_processes(iterator: Any) -> None:
     """End the processes of a ``DataLoader``'s iterator, if it has any."""
     with contextlib.suppress(AttributeError):

@@ -221,6 +221,13 @@ class SparseTables:
                         grad.data = grad.new_empty(1)
                     grad.data.fill_(math.inf)
 
+    def discard(self) -> None:
+        """Forget the row gradients that no optimizer has applied yet."""
+        for name in self._pending:
+            anchor = self._modules[name].anchor
+            anchor.grad = torch.zeros_like(anchor)  # `report_overflow` may have resized it
+        self._pending.clear()
+
     # The optimizer's step
 
     def _pending_in(self, optimizer: Any) -> list[str]:

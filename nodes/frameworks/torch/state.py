@@ -165,6 +165,8 @@ class _Torch(Framework):
             local = {**_gradients(parameters), "stepped": internals.has_stepped(value)}
             own = {"parameters": parameters, LOCAL: local}
             return "optimizer", {**value.state_dict(), **own}
+        if isinstance(value, torch.amp.GradScaler):  # which only some workers may have enabled
+            return "object", {LOCAL: value.state_dict()}
         if isinstance(value, torch.Generator):
             return "torch.Generator", (value.device.type, value.get_state())
         if isinstance(value, torch.Tensor) and value.is_sparse:
@@ -190,6 +192,8 @@ class _Torch(Framework):
                 _restore_module(into, tree)
         elif kind == "optimizer" and into is not None:
             _restore_optimizer(into, tree)
+        elif isinstance(into, torch.amp.GradScaler):
+            into.load_state_dict(tree[LOCAL] or into.state_dict())
         else:
             return super().restore(kind, tree, into)
         return into

@@ -85,11 +85,13 @@ class Fit:
         self._has_begun = False
         owners = hooks.owners_of(trainer)
         self._owners = {f"{type(one).__name__} {i}": one for i, one in enumerate(owners)}
-        objects = [self._module, *trainer.optimizers, *filter(None, [trainer.scaler])]
+        objects = [self._module, *trainer.optimizers]
         objects += [config.scheduler for config in trainer.lr_scheduler_configs]
         hooks_use_batch = hooks_use_batch and hooks.receive_batches(trainer)
         options = adapter_options(hooks_use_batch=hooks_use_batch)
-        self.run = AdapterRun(*objects, self, *self._attributes(), options=options, **sizes)
+        self.run = AdapterRun(
+            *objects, self, *self._attributes(), scaler=trainer.scaler, options=options, **sizes
+        )
         self._script.preload()  # the set-up needs the run's directories and its first epoch
         self.steps = LightningSteps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]

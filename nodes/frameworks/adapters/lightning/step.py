@@ -76,6 +76,7 @@ class LightningSteps:
         helpers = {k: v for k, v in vars(self._module).items() if _is_plain_object(v)}
         for index, config in enumerate(self._trainer.lr_scheduler_configs):
             helpers[f"lr_schedulers()[{index}]"] = config.scheduler
+        earlier_scale = self._loss_scale()
         earlier = _swap_gradients(dict.fromkeys(run.parameters))
         trainer, should_stop = self._trainer, self._trainer.should_stop
         with (
@@ -91,17 +92,21 @@ class LightningSteps:
                 logged = held.take_back(loss, examples)
                 run.output((logged, tallies.take_back(), trainer.should_stop, extra))
                 trainer.should_stop = should_stop
-        gradients = _swap_gradients(earlier)
+        gradients = _swap_gradients(dict.fromkeys(earlier))
+        scale = self._loss_scale()  # which the run may have changed; see `LossScaling`
+        _add_gradients(earlier, scale / earlier_scale)
         logged, changes, stops, extras = zip(*step.outputs, strict=True)
         held.apply(logged, step.metrics["loss"])
         tallies.apply(change for own in changes for change in own)
         self._trainer.should_stop = any(stops)
         if not any(extras):
             return None
-        scale = self._scaler.get_scale() if self._scaler else 1.0
         loss = step.loss.to(torch.float32).to(self._module.device).requires_grad_()
         loss.register_hook(lambda factor: _add_gradients(gradients, float(factor) / scale))
         return {**_merge(*zip(*filter(None, extras), strict=True)), "loss": loss}
+
+    def _loss_scale(self) -> float:
+        return float(self._scaler.get_scale()) if self._scaler else 1.0
 
     def _compute(self, microbatch: Any, training_step: Callable[[Any], Any]) -> tuple[Any, Any]:
         """Return a microbatch's loss, and the rest of its output if a hook uses that."""

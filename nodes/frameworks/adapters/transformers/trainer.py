@@ -100,7 +100,7 @@ def prepare(
         max_microbatch_size=max_microbatch_size,
     )
     # From here on, a worker knows whether it is the main one.
-    join(trainer.model, *attributes_of_callbacks(trainer))
+    join(trainer.model, *attributes_of_callbacks(trainer), scaler=trainer.accelerator.scaler)
     _continue_directories(trainer)
     own = [] if type(trainer) is Trainer else [type(trainer)]
     ranks.extend(trainer, _ElasticTrainer, *own, internals.StagingTrainer)

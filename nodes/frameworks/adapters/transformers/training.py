@@ -242,8 +242,6 @@ class Training:
         trainer = self._trainer
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         objects = [trainer.model, optimizer, trainer.lr_scheduler, self]
-        if trainer.accelerator.scaler is not None:
-            objects.append(trainer.accelerator.scaler)
         callbacks = [
             self._watched.get(id(one.owner), one) for one in attributes_of_callbacks(trainer)
         ]
@@ -251,7 +249,9 @@ class Training:
             if id(attributes.owner) not in self._watched:  # resume_from_checkpoint has created it
                 for name in vars(attributes.owner):
                     attributes.include(name)
-        self.run = self._join(*objects, self._attributes, *callbacks)
+        self.run = self._join(
+            *objects, self._attributes, *callbacks, scaler=trainer.accelerator.scaler
+        )
         self._script.preload()  # the trainer uses its state before the first epoch begins
         self.steps = self._create_steps(self.run)
         self._decisions = Decisions(self._script, [one.owner for one in callbacks])
