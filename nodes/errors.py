@@ -8,11 +8,13 @@ UserError                 exit code 2
 ├── NoSuchObject          an object store lacks a run's file
 ├── NotAdmitted           a worker that joins a script's run does not compute what the others do
 └── InvalidPoint          the values that a search chose for a trial give no valid recipe
+NotReady                  exit code 3
+└── FaultyWorker          one worker of a script computes NaN or infinity
 """
 
 from __future__ import annotations
 
-from paramserver.errors import UserError
+from paramserver.errors import NotReady, UserError
 
 
 class DataError(UserError):
@@ -51,3 +53,7 @@ class InvalidPoint(UserError):
     Such a recipe cannot be trained, or its result cannot be compared with those of the other trials.
     The message names the values.
     """
+
+
+class FaultyWorker(NotReady):
+    """A script's worker has computed NaN or infinity where the others have not, and is quarantined."""

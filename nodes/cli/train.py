@@ -400,6 +400,11 @@ def _print_result(result: Result) -> None:
     if result.interrupted_files:
         names = join_first(result.interrupted_files)
         print(f"warning: what a lost main worker has written may be missing from {names}")
+    for name, reason in result.turned_away.items():
+        print(escape_controls(f"warning: {name} was turned away: {reason}"))
+    if result.not_bit_identical:
+        reasons = "; ".join(result.not_bit_identical)
+        print(escape_controls(f"this run is not bit-identical to others: {reasons}"))
     if result.approximation is not None:
         print(result.approximation)
     if result.bottleneck is not None:

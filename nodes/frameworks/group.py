@@ -281,6 +281,12 @@ class Group(Protocol):
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
 
+    def report_inexact(self, reason: str) -> None:
+        """Make the result say that the run is not bit-identical to others, without blocking.
+
+        Any worker may call this after `join`. ``reason`` is a clause, which is listed only once.
+        """
+
     def at_exit(self, save: SaveState) -> None:
         """Register the function that saves the final state once the script has ended successfully."""
 
@@ -333,7 +339,7 @@ class LocalGroup:
     note_main_code = note_variables_shared = request_meetings = return_files = _ignore
     require_main_at_end = _ignore
     report_step = report_epoch = report_metrics = report_length = _ignore
-    report_cursor = report_seeking = _ignore
+    report_cursor = report_seeking = report_inexact = _ignore
 
 
 class _LocalCollective:

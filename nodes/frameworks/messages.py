@@ -54,12 +54,14 @@ class ScriptEnd(NamedTuple):
         error: What went wrong, in one line.
         traceback: The traceback of the exception that ended it, if any.
         cause: The name of the error class that describes the failure, if the exit code says too little.
+        is_quarantined: True if this worker alone has computed NaN or infinity.
     """
 
     exit_code: Annotated[int, Field(ge=0, le=255)]
     error: Text = ""
     traceback: Annotated[str, Field(max_length=MAX_TRACEBACK_CHARS)] = ""
     cause: Name | None = None
+    is_quarantined: bool = False
 
 
 @message(7000)

@@ -388,6 +388,13 @@ Activity = Literal["script", "seeking", "computing", "waiting", "ending"]
 """What a script is doing: its own code, a seek in its data, a microbatch, or waiting in a collective
 or at its end.
 """
+MAX_REASONS = 64
+"""The most workers that were turned away, and the most causes of inexactness, that a run keeps."""
+MAX_REASON_CHARS = 500
+Reason = Annotated[str, Field(max_length=MAX_REASON_CHARS)]
+Reasons = Annotated[list[Reason], Field(max_length=MAX_REASONS)]
+ReasonsByWorker = Annotated[dict[str, Reason], Field(max_length=MAX_REASONS)]
+
 Rejection = Literal["deferred", "turned_away"]
 """What becomes of a worker that is not admitted: it tries again at an epoch's start, or it exits."""
 Outcome = Literal["done", "stopped", "left", "lost", "restarting", "behind", Rejection]
@@ -480,6 +487,7 @@ class ReplicaProgress(NamedTuple):
         restart_obstacle: Why it cannot restart as `ReplicaPlan.restarting` asks, such as an edit to the
             script's code.
         main_gaps: The steps in which it has skipped code that no main worker may have completed.
+        not_bit_identical: Why it has found that the run is not bit-identical to others.
     """
 
     generation: Increment
@@ -511,6 +519,7 @@ class ReplicaProgress(NamedTuple):
     skipped_setup: bool = False
     restart_obstacle: str | None = None
     main_gaps: Annotated[list[tuple[Increment, Increment]], Field(max_length=MAX_GAPS)] = []  # noqa: RUF012
+    not_bit_identical: Reasons = []  # noqa: RUF012
 
 
 @message(3008)
@@ -1013,3 +1022,11 @@ class FeedStatus(RequestMessage[Ack]):
     quarantined: Increment
     last_quarantined: str | None
     error: str | None
+
+
+@message(3039)
+class SetTurnedAway(RequestMessage[Ack]):
+    """Tell a script's scheduler why the driver has turned ``workers`` away, for its checkpoints."""
+
+    run: str
+    workers: ReasonsByWorker

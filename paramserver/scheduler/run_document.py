@@ -309,6 +309,8 @@ class RunDocument(TypedDict):
         deferred: The names of a script's workers that wait to join at the start of the next epoch.
         main_gaps: The first and the last step of each range in which a script's code under ``is_main``
             may not have completed.
+        not_bit_identical: Why the script's result is not bit-identical to that of other runs.
+        turned_away: Why each of the script's workers that was turned away had to go, by name.
         follow: Set once a follow run has ended its first fit. The totals of epochs and of examples are
             then 0, and `test_metrics` is the score of the latest file.
     """
@@ -357,6 +359,8 @@ class RunDocument(TypedDict):
     disabled: list[str]
     deferred: list[str]
     main_gaps: list[list[int]]
+    not_bit_identical: list[str]
+    turned_away: dict[str, str]
     follow: FollowDocument | None
 
 

@@ -56,6 +56,10 @@ class Result:
             Steps count from 0, and code between two steps belongs to the later one.
         interrupted_files: The files that a lost main worker had open in its working copy, or had not
             finished returning. A log may lack its last seconds, and another file all that it wrote.
+        not_bit_identical: What has happened in a script's run that makes it differ from other runs
+            even with fixed microbatches, such as a resynchronization of its workers.
+        turned_away: The reason for each of a script's workers that was turned away, by name. That
+            includes the workers from before a resume.
         device: Names of the workers' devices.
         output: The run directory, or its URL in an object store.
         model_file: Path of the saved model, or None. The run directory may still contain the
@@ -107,6 +111,8 @@ class Result:
     restarts: int = 0
     main_gaps: list[Gap] = field(default_factory=list)
     interrupted_files: list[str] = field(default_factory=list)
+    not_bit_identical: list[str] = field(default_factory=list)
+    turned_away: dict[str, str] = field(default_factory=dict)
     device: str | None = None
     output: str | None = None
     model_file: str | None = None
@@ -134,6 +140,8 @@ class Result:
         ):
             setattr(self, key, run[key])
         self.main_gaps = [(first, last) for first, last in run["main_gaps"]]
+        self.not_bit_identical = list(run["not_bit_identical"])
+        self.turned_away = run["turned_away"] | self.turned_away
         self.time_breakdown = run["time_breakdown"]
         self.metrics = dict(run["test_metrics"])
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")

@@ -37,6 +37,8 @@ def state(*events: dict[str, Any], **changes: Any) -> Any:
         "disabled": [],
         "deferred": [],
         "main_gaps": [],
+        "not_bit_identical": [],
+        "turned_away": {},
         "follow": None,
         "waits_for": None,
         **changes,

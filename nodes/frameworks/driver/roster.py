@@ -101,6 +101,8 @@ class Roster:
         messages: The lines to show to the user. The caller removes the lines that it has shown.
         error: The error with which the run must fail, or None.
         last_failure: The latest error of a launched worker.
+        turned_away: The reason for each worker that was refused, quarantined or given up, by name.
+            After `dismiss`, it includes the deferred workers that have never got in.
     """
 
     def __init__(
@@ -116,6 +118,8 @@ class Roster:
         self.messages: list[Line] = []
         self.error: ParamserverError | None = None
         self.last_failure: ParamserverError | None = None
+        self.turned_away: dict[str, str] = {}
+        self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
         self._speaker: ScriptWorker | None = None
         self._position = SETUP, -1  # of the last line that was shown
@@ -139,6 +143,8 @@ class Roster:
             return ScriptDirective(end=replaced)
         if not worker.gone:
             promoted = report.speaks and not worker.report.speaks
+            if worker.worked or SETUP < worker.report.step < report.step:
+                self._kept_out.pop(report.name, None)
             worker.report, worker.seen_at = report, now
             self._record_lines(worker, promoted=promoted)
             if description is not None and worker.accepted_at is None:
@@ -253,6 +259,7 @@ class Roster:
             else:
                 self._turn_away(worker, worker.dismissal)
                 self._say(f"{worker.report.name} was turned away: {error}")
+                self._name_in_result(worker.report.name, error)
             return
         for package, version in new.identity.versions.items():
             if version != (expected := known.identity.versions.get(package, version)):
@@ -269,6 +276,11 @@ class Roster:
                 f"{worker.report.name}: {end.error}"
             )
 
+    def _name_in_result(self, name: str, reason: str) -> None:
+        self._kept_out.pop(name, None)
+        if len(self.turned_away) < MAX_WORKERS:
+            self.turned_away[name] = reason
+
     def _record_rejection(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
         """Record the failure of a worker that was not admitted."""
         report = worker.report
@@ -279,6 +291,8 @@ class Roster:
             return
         if report.rejection == "turned_away":
             self._turn_away(worker, end)
+        elif len(self._kept_out) < MAX_WORKERS:
+            self._kept_out[report.name] = f"it could not join within an epoch: {end.error}"
         self._rejections.append(_Rejection(worker, end, max(report.step, self._steps or 0)))
 
     def _announce_rejections(self, steps: float) -> None:
@@ -291,6 +305,8 @@ class Roster:
             reason = " for the reason above" if end.error in self._said else f": {end.error}"
             self._said.append(end.error)
             self._say(f"{worker.report.name} {fate}{reason}")
+            if worker.final or end.is_quarantined:
+                self._name_in_result(worker.report.name, end.error)
 
     def _record_failure(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
         name, mistake = worker.report.name, end.exit_code == UserError.exit_code
@@ -305,6 +321,10 @@ class Roster:
         error = error_class(end.exit_code, end.cause)(f"{name}: {end.error}")
         # Before `prepare`, a failure ends the run only if training has not begun.
         is_fatal = (mistake or recurs) if accepted else self._steps is None
+        if end.is_quarantined and own:
+            self._say(f"{name}: {end.error}")
+        if end.is_quarantined or (mistake and not own):
+            self._name_in_result(name, end.error)
         if not own:
             self._say(f"{name} has left the run: {end.error}")
         elif is_fatal:
@@ -318,6 +338,7 @@ class Roster:
                 worker.final = True
                 times = "" if mistake else f", {MAX_FAILURES} times in a row"
                 self._say(f"{name} failed ({end.error}){times}: not restarting it")
+                self._name_in_result(name, f"it failed ({end.error}){times}")
 
     def _record_exception(self, worker: ScriptWorker, end: ScriptEnd) -> bool:
         """Show a new traceback, and return True if restarts cannot get the run past this failure.
@@ -333,6 +354,8 @@ class Roster:
         for rejection in list(self._rejections):
             if _place_of(rejection.end) == place:  # so that failure was not due to joining
                 self._rejections.remove(rejection)
+                if rejection.worker.final:  # the run may yet go on without it
+                    self._kept_out[rejection.worker.report.name] = rejection.end.error
                 earlier.append(False)
         return bool(earlier) and (self._is_last(worker) or (report.main and any(earlier)))
 
@@ -400,6 +423,8 @@ class Roster:
         """Make the driver answer all further reports of workers with an instruction to exit."""
         self._dismissal = self._dismissal or end
         self._announce_rejections(math.inf)
+        if self.error is None:
+            self.turned_away |= self._kept_out
 
 
 def _place_of(end: ScriptEnd) -> str:

@@ -196,8 +196,12 @@ class ScriptSession(Session[ScriptPlan]):
         settings = config.model_dump_json()
         setup = ScriptSetup(result.run, settings, self._hash_seed, str(states.folder))
 
+        def note_turned_away() -> None:
+            result.turned_away |= peers.supervisor.crashed | roster.turned_away
+
         def on_state(state: RunDocument) -> None:
             roster.observe(state)
+            note_turned_away()
             stream(state)
 
         def review(name: str) -> Verdict | None:
@@ -238,6 +242,7 @@ class ScriptSession(Session[ScriptPlan]):
                     raise
                 finally:
                     await service.dismiss(end)
+                    note_turned_away()
 
     def _serve_project(self, peer: Peer, folder: Path) -> ProjectService | None:
         if self._project is None:

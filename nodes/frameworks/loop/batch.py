@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from nodes.errors import FaultyWorker
 from nodes.frameworks.data import Part, StepExamples
 from nodes.frameworks.group import Collective, LocalGroup, Total
 from nodes.frameworks.loop.admission import compare_examples, compare_if_due, note_examples
@@ -298,7 +299,7 @@ class Batch:
         is_finite_here = _is_finite(total)
         healthy = self._script.exchange(f"the check of {label}", is_finite_here)
         if not is_finite_here and any(healthy.values()):
-            raise NotReady(
+            raise FaultyWorker(
                 f"quarantined: this worker's gradient of step {self._step} is not finite, but that "
                 f"of {max(healthy, key=healthy.__getitem__)} is: check this worker's hardware"
             )

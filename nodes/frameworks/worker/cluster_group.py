@@ -329,6 +329,10 @@ class ClusterGroup:
         """See `Group.report_length`."""
         self._post(partial(self._replica.report_length, steps, epochs))
 
+    def report_inexact(self, reason: str) -> None:
+        """See `Group.report_inexact`."""
+        self._post(partial(self._replica.report_inexact, reason))
+
     def _post(self, call: Callable[[], object], *, wake: bool = True) -> None:
         self._calls.append(call)
         self._noted.clear()

@@ -17,7 +17,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any
 
-from nodes.errors import NotAdmitted
+from nodes.errors import FaultyWorker, NotAdmitted
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
@@ -253,6 +253,8 @@ def describe_end(error: BaseException | None, script: str, *, joined: bool) -> S
         return ScriptEnd(
             UserError.exit_code if usage else 1, _line(f"{script} {how} before it called prepare()")
         )
+    if isinstance(error, FaultyWorker):
+        return ScriptEnd(1, _line(str(error)), cause=ScriptFailed.__name__, is_quarantined=True)
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals.get("__name__") == __name__:
         trace = trace.tb_next

@@ -58,6 +58,7 @@ class Supervisor:
 
     Attributes:
         gone: The peers that will not be restarted, each with the error that ended it.
+        crashed: Those of them that are workers and have crashed too often, each with how it has.
         absent: The peers whose hosts are away, and for which the run does not wait.
         replaced: The total number of restarts.
         run_started: Set this when the run has started. Until then, a peer's error fails the run.
@@ -83,6 +84,7 @@ class Supervisor:
         self._review = review
         self._recovering_until = -math.inf
         self.gone: dict[str, ParamserverError] = {}
+        self.crashed: dict[str, str] = {}
         self.absent: frozenset[str] = frozenset()
         self.replaced = 0
         self.run_started = False
@@ -230,6 +232,8 @@ class Supervisor:
         if (crashes := self._crashes[name]) >= MAX_CRASHES:
             file = self._job.directory / f"{name}.log"
             self._report(f"{what}, {crashes} times in a row: giving up; see {file}")
+            if name in self._workers:
+                self.crashed = {**self.crashed, name: f"{what}, {crashes} times in a row"}
             self._give_up(name, error)
             return
         backoff = float(crashes - 1)

@@ -23,6 +23,7 @@ from paramserver.scheduler.messages import (
     ResumeRun,
     SetBatchSize,
     SetLearningRate,
+    SetTurnedAway,
     SetWorkerEnabled,
     SolverStepDone,
     StopRun,
@@ -123,6 +124,7 @@ ControlRequest = (
     | SolverStepDone
     | LearnFile
     | FeedStatus
+    | SetTurnedAway
 )
 """The requests of a run's driver and operators, which are passed to the run unchanged."""
 

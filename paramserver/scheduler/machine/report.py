@@ -134,6 +134,8 @@ def describe(run: Run, now: float) -> RunDocument:
         "disabled": sorted(run.workers.disabled),
         "deferred": details.deferred,
         "main_gaps": [list(gap) for gap in details.main_gaps],
+        "not_bit_identical": details.not_bit_identical,
+        "turned_away": details.turned_away,
         "follow": details.follow,
     }
 

@@ -50,6 +50,8 @@ class Details:
     waits_for: str | None = None
     deferred: list[str] = field(default_factory=list)
     main_gaps: list[Gap] = field(default_factory=list)
+    not_bit_identical: list[str] = field(default_factory=list)
+    turned_away: dict[str, str] = field(default_factory=dict)
     save_best: BestWeights | None = None
     lost: bool = False
 

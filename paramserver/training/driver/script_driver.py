@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,12 +13,16 @@ from paramserver.base import (
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import (
     Fenced,
+    ParamserverError,
     SlicesLost,
     TryAgain,
 )
-from paramserver.scheduler import microbatches_option
+from paramserver.scheduler import RunDocument, microbatches_option
 from paramserver.scheduler.messages import (
+    MAX_REASON_CHARS,
+    MAX_REASONS,
     Outcome,
+    SetTurnedAway,
 )
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.base import BaseDriver, StateListener
@@ -111,6 +116,17 @@ class ScriptDriver(BaseDriver):
             if self._commit is not None and not self._commit.done():
                 await cancel_and_wait(self._commit)
             saver.close()
+
+    async def _observe(self, result: Result, state: RunDocument, group: asyncio.TaskGroup) -> None:
+        await super()._observe(result, state, group)
+        # The listener adds to the result, but only what the scheduler knows gets into a checkpoint.
+        first = list(result.turned_away.items())[:MAX_REASONS]
+        workers = {name: reason[:MAX_REASON_CHARS] for name, reason in first}
+        if workers != state["turned_away"]:
+            with contextlib.suppress(ParamserverError):  # the next state causes another try
+                address = self._peer.runs.address(self._spec.name)
+                request = SetTurnedAway(self._spec.name, workers)
+                await self._peer.pool.request(address, request, timeout=self._spec.timeout)
 
     def _check_tenure(self) -> None:
         # A commit raises `LockLost` if another driver has taken over the checkpoints.

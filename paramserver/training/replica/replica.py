@@ -16,6 +16,7 @@ from paramserver.base import Floats, PeerId, aligned
 from paramserver.config import MAX_RATE
 from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import (
+    MAX_REASON_CHARS,
     Cursor,
     Outcome,
     Place,
@@ -611,6 +612,13 @@ class ScriptReplica:
     def report_length(self, steps: int | None, epochs: int | None) -> None:
         """Report the numbers of steps and epochs at which the current loops will end, if known."""
         self._session.news["length"] = steps, epochs
+
+    def report_inexact(self, reason: str) -> None:
+        """Report why the run is not bit-identical to others. A repeated reason counts once."""
+        reason = reason[:MAX_REASON_CHARS]
+        if reason not in self._session.not_bit_identical:
+            self._session.not_bit_identical.append(reason)
+            self._session.report_soon()
 
     def leave(self) -> None:
         """Leave the run at the next boundary. The last replica saves a checkpoint first."""

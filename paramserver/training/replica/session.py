@@ -23,6 +23,7 @@ from paramserver.config import ScriptRunSpec
 from paramserver.errors import Evicted, ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler import Gap
 from paramserver.scheduler.messages import (
+    MAX_REASONS,
     MAX_RECORDS,
     MAX_RECORDS_BYTES,
     Activity,
@@ -73,6 +74,7 @@ class Session:
         failing: The time since which each request to a reducer has been failing, and its error.
         records: The records that the scheduler may not have yet.
         main_gaps: The gaps that this worker has found in the main worker's work.
+        not_bit_identical: See `ReplicaProgress`.
         news: Fields of `ReplicaProgress` that only the next report carries.
     """
 
@@ -102,6 +104,7 @@ class Session:
         self.failing: dict[object, tuple[float, str]] = {}
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
         self.main_gaps: list[Gap] = []
+        self.not_bit_identical: list[str] = []
         self.news: dict[str, Any] = {}
         address = partial(peer.runs.address, spec.name)
         data = ""  # a script loads its own data, which therefore has no fingerprint
@@ -406,6 +409,7 @@ class Session:
             readiness=self.readiness,
             skipped_setup=self.standing.skipped_setup,
             main_gaps=self.main_gaps,
+            not_bit_identical=self.not_bit_identical[:MAX_REASONS],
             **news,
         )
 

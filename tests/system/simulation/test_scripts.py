@@ -211,7 +211,7 @@ def attempts_of(run: ScriptRun) -> int:
 def lose_main(disturb: Disturbance = undisturbed, workers: int = 2, **changes: Any) -> ScriptRun:
     """Kill the main worker in the first of three epochs of a script that has a main set-up."""
     settings = {"work": 0.4, "main_setup": True, "kills_main_in": 1, "replaced_after": 0.1}
-    return train(disturb, workers, 12, **settings | changes)
+    return train(disturb, workers, **{"steps": 12} | settings | changes)
 
 
 def test_long_validation_in_main_is_reported_but_not_cut_short() -> None:
@@ -337,3 +337,18 @@ def test_last_epoch_is_closed_again_if_the_main_worker_is_lost(foresees_end: boo
 
 def test_rollback_starts_another_attempt() -> None:
     assert attempts_of(train(undisturbed, rolls_back_in=2)) == 2
+
+
+def test_a_resumed_run_still_names_lost_workers_and_why_it_is_inexact() -> None:
+    async def disturb(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        if step == 2:
+            replica.report_inexact("it has drifted")
+        if step == 14:  # the resumed run turns nobody away itself
+            run.scenario = replace(run.scenario, spoiled=())
+
+    run = lose_main(disturb, main_setup=False, spoiled=ALWAYS, steps=20, stops_after=16)
+    stopped, resumed = run.results
+    assert stopped.not_bit_identical == resumed.not_bit_identical == ["it has drifted"]
+    assert stopped.turned_away == resumed.turned_away
+    (reason,) = resumed.turned_away.values()
+    assert "the weights differ" in reason

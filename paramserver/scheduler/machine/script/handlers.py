@@ -27,6 +27,7 @@ from paramserver.scheduler.messages import (
     ResumeRun,
     SetBatchSize,
     SetLearningRate,
+    SetTurnedAway,
     SetWorkerEnabled,
     TakeSnapshot,
 )
@@ -50,6 +51,8 @@ def dispatch(run: ScriptRun, event: Event, now: float) -> Answer | None:
         case ResumeRun():
             if run.phase is Phase.INITIALIZE:
                 run.restore(event.state, now)
+        case SetTurnedAway():
+            run.turned_away = event.workers
         case SetBatchSize():
             raise _set_by_script(run, "batch size")
         case SetLearningRate():

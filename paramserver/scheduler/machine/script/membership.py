@@ -17,6 +17,7 @@ from paramserver.scheduler.machine.script import succession
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import (
+    MAX_REASONS,
     PlanState,
     Preview,
     ReplicaPlan,
@@ -80,6 +81,8 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
     if progress.length is not None:
         statistics.planned_steps, statistics.planned_epochs = progress.length
     succession.record_gaps(run, progress.main_gaps)  # before a record can take a snapshot
+    reasons = dict.fromkeys(run.not_bit_identical + progress.not_bit_identical)
+    run.not_bit_identical = list(reasons)[:MAX_REASONS]
     for one in progress.records:
         _apply(run, _check_metrics(run, one, now), now)
     if progress.confirmed and worker.id in group.newcomers:
@@ -177,7 +180,9 @@ def snapshot(run: ScriptRun, step: int | None) -> SnapshotAt:
     The reply is marked ``unavailable`` if the scheduler has kept no state for that step.
     """
     if run.snapshot is not None and run.snapshot["steps"] == step:
-        return SnapshotAt(step, run.snapshot)
+        # These do not come from the source, so they may have arrived after it has saved the state.
+        late = {"not_bit_identical": run.not_bit_identical, "turned_away": run.turned_away}
+        return SnapshotAt(step, run.snapshot | late)
     return SnapshotAt(step, None, unavailable=True)
 
 

@@ -28,6 +28,8 @@ class ScriptRun(Run):
         first_step: The step at which this attempt starts.
         main_gaps: The steps whose code under ``is_main`` may not have completed. A return to a
             checkpoint repeats the later steps, and so forgets their gaps.
+        not_bit_identical: Why the script's result is not bit-identical to that of other runs.
+        turned_away: Why each of the script's workers that was turned away had to go, by name.
     """
 
     spec: Spec[ScriptRunSpec]
@@ -36,6 +38,8 @@ class ScriptRun(Run):
     first_microbatches: int
     first_step: int = 0
     main_gaps: list[Gap]
+    not_bit_identical: list[str]
+    turned_away: dict[str, str]
 
     def __init__(self, spec: ScriptRunSpec, now: float) -> None:
         command = "paramserver worker --join ADDRESS script.py"
@@ -43,6 +47,8 @@ class ScriptRun(Run):
         self.batch_size = 0
         self.replicas = Replicas()
         self.main_gaps = []
+        self.not_bit_identical = []
+        self.turned_away = {}
         self.first_microbatches = spec.microbatches
         self.journal.record_phase(self.phase, "waiting for the script's workers", now)
 
@@ -54,6 +60,9 @@ class ScriptRun(Run):
 
     def details(self) -> Details:
         """Return the part of the status that is specific to a script's run."""
+        reasons = list(self.not_bit_identical)
+        if len(self.kinds) > 1:
+            reasons.insert(0, "its workers have had unlike devices or libraries")
         return Details(
             consistency="bsp",
             step=self.statistics.steps,
@@ -62,6 +71,8 @@ class ScriptRun(Run):
             waits_for="a main worker" if self.replicas.lacks_main else None,
             deferred=sorted(peer.name for peer in self.replicas.deferred),
             main_gaps=self.main_gaps,
+            not_bit_identical=reasons,
+            turned_away=self.turned_away,
             lost=self.replicas.lost,
         )
 
@@ -72,6 +83,8 @@ class ScriptRun(Run):
             **vars(SavedScriptTotals.of_reports(self.statistics)),
             batch_size=self.batch_size,
             main_gaps=self.main_gaps,
+            not_bit_identical=self.not_bit_identical,
+            turned_away=self.turned_away,
         ).to_dict()
 
     def restore(self, state: Mapping[str, object], now: float) -> None:
@@ -85,6 +98,8 @@ class ScriptRun(Run):
         vars(self.statistics).update(vars(saved.restore_reports()))
         self.first_step = saved.steps
         self.main_gaps = saved.main_gaps
+        self.not_bit_identical = saved.not_bit_identical
+        self.turned_away = saved.turned_away
         self.batch_size = saved.batch_size
         if self.spec.elastic_microbatches:
             count = min(saved.microbatches, MAX_TABLE_MICROBATCHES)

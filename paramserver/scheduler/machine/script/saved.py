@@ -14,6 +14,7 @@ from paramserver.base import Count
 from paramserver.config import RateValue
 from paramserver.scheduler.gaps import MAX_GAPS
 from paramserver.scheduler.machine.progress import SavedProgress
+from paramserver.scheduler.messages import Reasons, ReasonsByWorker
 from paramserver.scheduler.state.records import BoundedValidation
 from paramserver.scheduler.state.statistics import ScriptTotals
 
@@ -57,7 +58,11 @@ class SavedScriptProgress(SavedProgress, SavedScriptTotals):
     Attributes:
         batch_size: The most examples that a step has had; 0 before the first step.
         main_gaps: The first and the last step of each gap in the main worker's work.
+        not_bit_identical: Why the script's result is not bit-identical to that of other runs.
+        turned_away: Why each of the script's workers that was turned away had to go, by name.
     """
 
     batch_size: Count
     main_gaps: Annotated[list[tuple[Count, Count]], Field(max_length=MAX_GAPS)]
+    not_bit_identical: Reasons
+    turned_away: ReasonsByWorker

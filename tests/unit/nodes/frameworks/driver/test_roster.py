@@ -230,3 +230,27 @@ def test_a_laptop_gets_the_main_role_only_if_no_other_worker_can(box_fails: bool
     else:
         assert roster.record(report("box", claims_main=True), SCRIPT, 0).grants_main
     assert roster.record(claim, None, 0).grants_main is box_fails
+
+
+def test_every_worker_that_was_turned_away_is_named() -> None:
+    roster = training("a", "refused", "crashing", "faulty", "deferred", "returned", "restarted")
+    roster.record(report("guest"), OTHER, 0)
+    roster.record(report("refused", end=MISTAKE, rejection="turned_away"), None, 0)
+    roster.record(report("faulty", end=ScriptEnd(1, "NaN", is_quarantined=True)), None, 0)
+    roster.record(report("restarted", end=CRASH), None, 0)
+    for number in range(1, MAX_FAILURES + 1):
+        roster.record(report("crashing", number, step=number, end=CRASH), SCRIPT, 0)
+    for name in ("deferred", "returned"):
+        roster.record(report(name, end=MISTAKE, rejection="deferred"), None, 0)
+        roster.record(report(name, 2, step=8), SCRIPT, 0)
+    roster.record(report("returned", 2, step=9), None, 0)
+    roster.dismiss(ScriptEnd(0))
+    expected = {
+        "guest": "parameters = 2",
+        "refused": MISTAKE.error,
+        "faulty": "NaN",
+        "crashing": CRASH.error,
+        "deferred": MISTAKE.error,
+    }
+    assert roster.turned_away.keys() == expected.keys()
+    assert all(text in roster.turned_away[name] for name, text in expected.items())
