@@ -168,6 +168,7 @@ def test_torch_script_trains_on_both_sides_and_loses_no_example() -> None:
     pytest.importorskip("torch")
     rows = {row["case"]: row for row in parse_rows(bench("torch", "--quick", "--json"))}
     assert rows["cnn/speed"]["target"] == rows["cnn/one-worker"]["target"] == 0.97
+    assert rows["bf16/loss"]["ours"] == pytest.approx(rows["bf16/loss"]["other"], rel=0.01)
     kills = rows["kills/goodput/torchrun"]
     assert (kills["ours_lost"], kills["other_lost"]) == (0, 0)
 

@@ -21,8 +21,8 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.jobs import text_keys
 from scripts.benchmarks.suites.slowlink.settings import KILL_INTERVAL
 from scripts.benchmarks.suites.steady_run import Period, Periods
-from scripts.benchmarks.suites.torch import script
-from scripts.benchmarks.suites.torch.runs import System
+from scripts.benchmarks.suites.torch import bfloat16, script
+from scripts.benchmarks.suites.torch.runs import DDP, OURS, System
 
 ROUNDS = 3
 PRETRAINED = "distilbert/distilgpt2"
@@ -30,10 +30,13 @@ TOKENS = 128
 IMAGES = 4096
 QUICK_BATCH = 16
 MAX_PAUSE = 1.0
-OURS, DDP, TORCHRUN, TORCHFT = "ours", "torch DDP", "torchrun", "torchft"
+TORCHRUN = "torchrun"
+TORCHFT = "torchft"
 PYTHON = "python script.py"
 SPEED_TARGET, MEMORY_TARGET = 0.97, 1 / 1.3
 """The targets against DDP, for the throughput and for the memory of all processes."""
+FINE_TUNING_TARGET = 0.95
+"""The target for the throughput of distilgpt2, whose steps exchange 150 times the CNN's bytes."""
 
 
 class Model(NamedTuple):
@@ -64,6 +67,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     with TemporaryDirectory(prefix="bench-") as name:
         for model in (CNN,) if settings.quick else (CNN, FULL, LORA):
             await _steady_state(model, Path(name), settings, reporter)
+        await bfloat16.compare_with_ddp(Path(name), settings, reporter)
         await _one_worker(Path(name), settings, reporter)
         await _kills(Path(name), settings, reporter)
 
@@ -72,7 +76,7 @@ async def _steady_state(
     model: Model, directory: Path, settings: Settings, reporter: Reporter
 ) -> None:
     """Report a model's throughput, and for the language models the peak memory."""
-    target = None if model is LORA else SPEED_TARGET
+    target = {CNN: SPEED_TARGET, FULL: FINE_TUNING_TARGET}.get(model)
     speed = [(Case(f"{model.name}/speed", "examples/s", 1.0, target=target), "seconds")]
     memory: list[Figure] = []
     if model is not CNN:
@@ -187,6 +191,7 @@ SUITE = Suite(
         f"cnn: {CNN.batch} images per step, SGD with momentum",
         f"distilgpt2, lora: {FULL.batch} × {TOKENS} tokens per step, AdamW, clipping",
         "DDP: Gloo, fused optimizer, bucket views, static graph, pinned ranks",
+        "bf16: 101M bfloat16 parameters with AdamW; the loss is a small model's, over five seeds",
         "one-worker: a run with one worker, against the same script under plain Python",
         f"kills: a worker of the CNN gets SIGKILL every {KILL_INTERVAL:g} s",
     ),

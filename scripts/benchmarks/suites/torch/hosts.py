@@ -34,7 +34,7 @@ def recipe_script(job: Job) -> tuple[str, ...]:
 
 
 @contextlib.asynccontextmanager
-async def torchrun(network: Network, script: str) -> AsyncIterator[tuple[Command, list[int]]]:
+async def torchrun(network: Network, *script: str) -> AsyncIterator[tuple[Command, list[int]]]:
     """Like `training_script`, but with one rank of torchrun per host; the script gets `OUTPUT`."""
     env = environments.for_baseline() | {"GLOO_SOCKET_IFNAME": INTERFACE}
     master = f"--master-addr={network.hosts[0].address}", f"--master-port={TORCHRUN_PORT}"
@@ -42,7 +42,7 @@ async def torchrun(network: Network, script: str) -> AsyncIterator[tuple[Command
         agents = []
         for rank, host in enumerate(network.hosts):
             options = f"--nnodes={len(network.hosts)}", f"--node-rank={rank}", *master
-            running = host.running("torch.distributed.run", *options, script, OUTPUT, env=env)
+            running = host.running("torch.distributed.run", *options, *script, OUTPUT, env=env)
             agents.append(await stack.enter_async_context(running))
         await agents[0].until(lambda: agents[0].events, "train")
         yield agents[0], [*{os.getpgid(process.pid) for process in agents[-1].family()}]

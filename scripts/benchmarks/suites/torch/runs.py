@@ -23,6 +23,8 @@ from scripts.benchmarks.suites.jobs import PEERS
 from scripts.benchmarks.suites.steady_run import Period, Periods, seconds_per_example
 from scripts.benchmarks.suites.torch import lighthouse, script
 
+OURS = "ours"
+DDP = "torch DDP"
 KILL_INTERVAL = 15.0
 KILLS = 2
 """A round lasts this many intervals, each of which begins with a kill."""
