@@ -23,6 +23,7 @@ import sys
 import threading
 import time
 from collections.abc import Collection, Iterator
+from itertools import takewhile
 from pathlib import Path
 
 IS_LINUX = sys.platform == "linux"
@@ -40,6 +41,8 @@ def _read(path: str | Path) -> str:
 
 NVIDIA_SMI = ("nvidia-smi", "/usr/lib/wsl/lib/nvidia-smi")  # in WSL 2, it is not always on PATH
 NVIDIA_SMI_TIMEOUT = 20.0
+INTEL_INTEGRATED_GPU = "0000:00:02.0"
+"""The PCI address of the graphics in Intel's processors, which is too slow to get a worker."""
 
 
 def allowed_cores() -> set[int]:
@@ -97,11 +100,16 @@ def gpu_counts() -> dict[str, int]:
     def values(pattern: str) -> list[str]:
         return [text for file in Path("/sys/class").glob(pattern) if (text := _read(file).strip())]
 
+    intel = [
+        device
+        for device in Path("/sys/class").glob("drm/renderD*/device")
+        if _read(device / "vendor").strip() == "0x8086"
+    ]
     return {
         # To ROCm, a CPU is a node with the ID 0.
         "amd": sum(gpu != "0" for gpu in values("kfd/kfd/topology/nodes/*/gpu_id")),
         "nvidia": _count_nvidia_gpus(),
-        "intel": values("drm/renderD*/device/vendor").count("0x8086"),
+        "intel": sum(device.resolve().name != INTEL_INTEGRATED_GPU for device in intel),
     }
 
 
@@ -118,11 +126,18 @@ def find_gpus() -> tuple[str, list[str] | None]:
         "CUDA_VISIBLE_DEVICES": gpus["nvidia"],
         "ZE_AFFINITY_MASK": gpus["intel"],
     }
+    if "ROCR_VISIBLE_DEVICES" in os.environ and not gpus["nvidia"]:  # Slurm sets it for any vendor
+        counts["HIP_VISIBLE_DEVICES"] = len(_visible_gpus("ROCR_VISIBLE_DEVICES"))  # HIP renumbers
     for variable in filter(os.environ.__contains__, counts):
-        names = os.environ[variable].replace(" ", "").split(",")
-        return variable, [name for name in names if name not in ("", "-1")]
+        return variable, _visible_gpus(variable)
     variable = max(sorted(counts), key=counts.__getitem__)  # not a lone integrated GPU
     return variable, list(map(str, range(counts[variable]))) or None
+
+
+def _visible_gpus(variable: str) -> list[str]:
+    """Return the IDs in a variable. As in CUDA, an invalid one also hides all that follow it."""
+    names = os.environ[variable].replace(" ", "").split(",")
+    return list(takewhile(lambda name: name[:1].isdigit() or name[:4] in ("GPU-", "MIG-"), names))
 
 
 def _count_nvidia_gpus() -> int:

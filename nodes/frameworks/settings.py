@@ -126,9 +126,18 @@ def load_script_config(
         stored = stored_script_config(checkpoint).dump()
         for key in LISTENER_KEYS:
             del stored["cluster"][key]
+        if checkpoint.spec.recipe.get("follows_gpus"):
+            stored["cluster"].pop("peers", None)
         del stored["project"]  # a checkpoint must not choose which files are sent
         loaded = restore_settings(ScriptConfig, checkpoint, stored, sets, flags)
     return loaded.config.with_absolute_paths()
+
+
+def keeps_worker_count(checkpoint: Checkpoint | None) -> bool:
+    """Return True if a local run resumes with its stored number of workers, whatever the GPUs."""
+    if checkpoint is None or checkpoint.spec.recipe.get("follows_gpus"):
+        return False
+    return stored_script_config(checkpoint).launch.on == "local"
 
 
 def check_same_script(checkpoint: Checkpoint, config: ScriptConfig, script: Sequence[str]) -> None:

@@ -54,6 +54,7 @@ class ScriptTask:
         hash_seed: The workers' ``PYTHONHASHSEED``, which a resumed run keeps.
         resumed: The specification in the checkpoint from which the run resumes, if any.
         code_hash: The hash of the project's Python files, which a resumed run compares.
+        follows_gpus: True if the GPUs have decided the number of workers, as they will after a resume.
     """
 
     description: Description
@@ -62,6 +63,7 @@ class ScriptTask:
     hash_seed: str = "0"
     resumed: ScriptRunSpec | None = None
     code_hash: str | None = None
+    follows_gpus: bool = False
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> ScriptRunSpec:
         """Translate the description into a run specification; see `BaseTask.spec`.
@@ -96,6 +98,7 @@ class ScriptTask:
                 "script": script_fingerprint(self.command),
                 "hash_seed": self.hash_seed,
                 "code_hash": self.code_hash,
+                "follows_gpus": self.follows_gpus,
             },
         )
 

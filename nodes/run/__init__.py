@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from nodes.run.peers import (
         Peers,
         check_reserved_gpus,
+        count_script_workers,
         peer_config,
         plan_peers,
         with_peer_per_gpu,

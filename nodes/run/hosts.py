@@ -9,7 +9,13 @@ from itertools import cycle, islice, zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes.run.peers import SCRIPT_THREAD_VARIABLES, THREAD_VARIABLES, Daemons, Peers
+from nodes.run.peers import (
+    SCRIPT_THREAD_VARIABLES,
+    THREAD_VARIABLES,
+    Daemons,
+    Peers,
+    workers_per_gpu,
+)
 from nodes.run.settings import RunSettings
 from nodes.run.variables import announce_variables
 from paramserver.base import echo, join_first, name_on_host, reachable_address
@@ -270,7 +276,7 @@ def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str
 def _places(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> list[SurveyedHost]:
     """Return each host once for each worker that it has room for, with the hosts taking turns."""
     launch = settings.launch
-    per_gpu = int(1 / (launch.gpus or 1) + 1e-6)
+    per_gpu = workers_per_gpu(launch.gpus)
     if settings.device.select in ("cpu", "host", "numpy"):
         per_gpu = 0
     columns = [

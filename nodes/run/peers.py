@@ -30,7 +30,12 @@ from paramserver.peer import (
     raise_open_file_limit,
 )
 from paramserver_kernels.device.selection import HOST, select_all, select_gpus, selects_all
-from paramserver_kernels.operating_system import allowed_cores, find_gpus, physical_memory
+from paramserver_kernels.operating_system import (
+    allowed_cores,
+    apple_chip,
+    find_gpus,
+    physical_memory,
+)
 
 if TYPE_CHECKING:
     from paramserver.peer import SurveyedHost
@@ -165,6 +170,36 @@ def with_peer_per_gpu(settings: Settings) -> Settings:
     return with_peers(settings, len(found))
 
 
+def count_script_workers(settings: RunSettings) -> int | None:
+    """Return and announce the number of a script's local workers that this machine's GPUs call for.
+
+    The result is None if the user has set a number, or if there is no GPU.
+    """
+    cluster = settings.cluster
+    if settings.launch.on != "local" or cluster.has_counts:
+        return None
+    variable, gpus = find_gpus()
+    if gpus:
+        source = f"{variable}={','.join(gpus)}"
+    else:
+        source = apple_chip()
+        if not source.startswith("Apple"):
+            return None
+        gpus = ["0"]
+    count = max(len(gpus) * workers_per_gpu(settings.launch.gpus), cluster.min_workers)
+    count = min(count, cluster.max_workers or count)
+    echo(
+        f"starting {pluralize(count, 'worker')} for {pluralize(len(gpus), 'GPU')} ({source}); "
+        "--peers sets another number"
+    )
+    return count
+
+
+def workers_per_gpu(share: float) -> int:
+    """Return how many workers fit on a GPU with ``--gpus SHARE``. By default that is one."""
+    return int(1 / (share or 1) + 1e-6)
+
+
 def with_peers(settings: Settings, count: int) -> Settings:
     """Return a copy of the settings with ``cluster.peers = count``, as if the user had set it."""
     cluster = settings.cluster.model_copy(update={"peers": count})
@@ -296,7 +331,7 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
     if not share:
         several = workers > 1 and len(found or ()) > 1
         return [{variable: gpu} for gpu in islice(cycle(found or ()), workers * several)]
-    per_gpu = int(1 / share + 1e-6)
+    per_gpu = workers_per_gpu(share)
     needed = -(-workers // per_gpu)
     found = found if found is not None else list(map(str, range(needed)))
     if len(found) < needed:

@@ -25,6 +25,7 @@ from nodes.frameworks.settings import (
     LISTENER_KEYS,
     ScriptConfig,
     hash_seed,
+    keeps_worker_count,
     script_hash,
     stored_script_config,
 )
@@ -34,6 +35,7 @@ from nodes.run import (
     Peers,
     RunSettings,
     Session,
+    count_script_workers,
     describe_changes,
     existing_cluster,
     join_options,
@@ -41,6 +43,7 @@ from nodes.run import (
     non_default_keys,
     plan_peers,
     resume_options,
+    with_peers,
 )
 from paramserver.base import cancel_and_wait, echo, pluralize
 from paramserver.checkpoint import STATE_FILE
@@ -81,6 +84,7 @@ class ScriptSession(Session[ScriptPlan]):
     """The driver's session for the run of a script. The arguments are those of `Session`."""
 
     _project: DriverProject | StoredProject | None
+    _follows_gpus = False
 
     def prepare(
         self, config: ScriptConfig, script: Sequence[str], show: Callable[[Line], None]
@@ -97,6 +101,10 @@ class ScriptSession(Session[ScriptPlan]):
             NotReady: The cluster manager is unreachable, or the extra of a tracker is not installed.
         """
         self._show = show
+        count = None if keeps_worker_count(self._checkpoint) else count_script_workers(config)
+        if count is not None:
+            config = with_peers(config, count)
+            self._follows_gpus = True
         self._describe(config, script)
         self._joined = self._joins(config)
         if not self._joined:  # a run's own cluster has a secret instead of certificates
@@ -314,7 +322,9 @@ class ScriptSession(Session[ScriptPlan]):
             echo(
                 "the project's code has changed since the checkpoint: continuing with the new code"
             )
-        task = ScriptTask(description, config, self._script, self._hash_seed, resumed, code)
+        task = ScriptTask(
+            description, config, self._script, self._hash_seed, resumed, code, self._follows_gpus
+        )
         assert self._launched is not None
         workers = len(self._launched.peers.workers)
         task.spec(run, workers, None)  # raises for microbatches that do not fit the script
