@@ -21,6 +21,7 @@ from paramserver.errors import ParamserverError
 if TYPE_CHECKING:
     from nodes.frameworks import ScenarioResult
 
+INCONCLUSIVE_EXIT_CODE = 4
 MAX_FINDINGS = 6
 MAX_SUSPECTS = 12
 NOTICE = (
@@ -61,6 +62,7 @@ def check(
 
     SCRIPT is a Python file or -m MODULE, and ARGS are its own arguments. Options go before it.
     The script is executed several times, in a temporary copy of the current directory.
+    The exit code is 1 if a scenario fails, and 4 if the check cannot decide.
 
     Examples:
         paramserver check train.py --lr 0.01
@@ -90,13 +92,17 @@ def check(
     statuses = [result.status for result in results]
     status = next(one for one in ("failed", "inconclusive", "passed") if one in statuses)
     summary = f"{statuses.count('passed')} of {len(results)} scenarios passed."
+    if status == "inconclusive":
+        summary += " The check cannot decide whether the script is right: see what is undecided."
     if any(result.suspects for result in results if result.status != "passed"):
         summary += (
             " If a suspect must outlast a step, keep it in run.state, or pass its object to prepare()."
             " Collect the values of microbatches with run.log() or run.output()."
         )
     print_result(_document(status, results, None), _wrap(summary), json_=json_)
-    if status != "passed":
+    if status == "inconclusive":
+        raise typer.Exit(INCONCLUSIVE_EXIT_CODE)
+    if status == "failed":
         raise typer.Exit(ParamserverError.exit_code)
 
 

@@ -1,49 +1,67 @@
-"""Compares a scenario's results with those of two undisturbed runs. It does no I/O.
+"""Compares a scenario's results with those of undisturbed runs. It does no I/O.
 
-Whatever differs between the undisturbed runs is ignored. Any other difference is a *failure* if it
-lasts, and a *remark* if it only shows in the progress output for a while after a fault. For example, a
-running average of the loss starts anew in a resumed epoch, and is right again in the next one.
+Each value may differ as much as it does between the undisturbed runs; see `noise`. A larger difference
+is a *failure* if it lasts, and a *remark* if it only shows in the progress output for a while after a
+fault. For example, a running average of the loss starts anew in a resumed epoch, and is right again in
+the next one.
 """
 
 from __future__ import annotations
 
 import re
+import statistics
 import textwrap
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-import numpy as np
-
 from nodes.frameworks.check.journal import JournalEntry, Kind
+from nodes.frameworks.check.noise import (
+    Agreement,
+    TensorSummary,
+    judge_number,
+    judge_tensor,
+    magnitude,
+    number_distance,
+    tensor_distance,
+)
 from nodes.frameworks.check.text import Mismatch, TextLine, compare_lines, is_timing
-from paramserver.base import Floats, pluralize
+from paramserver.base import pluralize
 
-NOISE_FACTOR = 10.0
-"""Weights may differ by this multiple of the difference between the undisturbed runs."""
 MAX_QUOTED_CHARS = 160
 
 
 class Finding(NamedTuple):
-    """A failure, warning or remark that ``paramserver check`` prints under a scenario."""
+    """What ``paramserver check`` prints under a scenario. Only warnings and remarks let it pass."""
 
-    severity: Literal["failure", "warning", "remark"]
+    severity: Literal["failure", "undecided", "warning", "remark"]
     text: str
 
 
-class TensorSummary(NamedTuple):
-    """A hash of all bytes of a tensor, and some evenly spaced elements."""
-
-    digest: str
-    sample: Floats
-
-
 class Content(NamedTuple):
-    """A file as ``paramserver check`` compares it: its lines of text, or else hashes of its parts."""
+    """A file as ``paramserver check`` compares it.
+
+    Attributes:
+        lines: The lines of a text file.
+        parts: The parts of another file, each as "name=value". A value is a number or a hash, and a
+            name may be empty or occur several times.
+        tensors: The numbers in each of those parts, if they can be read.
+    """
 
     lines: Sequence[TextLine] = ()
     parts: frozenset[str] = frozenset()
+    tensors: Mapping[str, TensorSummary] = {}
+
+    def distances(self, other: Content) -> dict[str, float]:
+        """Return the distance from each part that ``other`` lacks to its nearest part of that name."""
+        candidates = defaultdict(list)
+        for part, tensor in other.tensors.items():
+            candidates[_name_of(part)].append(tensor)
+        distances = dict.fromkeys(self.parts - other.parts, 1.0)
+        for part in distances.keys() & self.tensors.keys():
+            distances[part] = tensor_distance(self.tensors[part], candidates[_name_of(part)])
+        return distances
 
 
 @dataclass(frozen=True)
@@ -75,6 +93,11 @@ class Observation:
         """The number of steps that the run has taken."""
         return max((record.step for record in self.select("step")), default=0)
 
+    @property
+    def devices(self) -> set[str]:
+        """The kinds of device on which the workers have computed."""
+        return {record.text for record in self.select("device")}
+
     def printed(self) -> list[TextLine]:
         """Return the main workers' lines, without the run's own warnings."""
         warnings = {line for record in self.select("warning") for line in record.text.splitlines()}
@@ -94,18 +117,20 @@ class Observation:
 
 
 class Comparison:
-    """Finds the differences between a run and two undisturbed runs on one worker.
+    """Finds the differences between a run and two or more undisturbed runs on one worker.
 
     Attributes:
         baseline: The first undisturbed run.
         is_exact: True if the undisturbed runs have the same weights, bit for bit.
-        noise: The relative difference between their weights.
+        noise: The median noise of the weight tensors that differ between them, or 0.
     """
 
-    def __init__(self, baseline: Observation, repeat: Observation) -> None:
-        self.baseline, self._repeat = baseline, repeat
-        self.is_exact = not _differing_tensors(baseline, repeat)
-        self.noise = _distance(baseline, repeat)
+    def __init__(self, baseline: Observation, *repeats: Observation) -> None:
+        self.baseline = baseline
+        self._repeats = repeats
+        self._weight_noises = _largest(_weight_distances(baseline, one) for one in repeats)
+        self.is_exact = not self._weight_noises
+        self.noise = statistics.median_low(self._weight_noises.values() or [0.0])
 
     def differences(self, actual: Observation) -> list[Finding]:
         """Return the differences in the weights, the metrics, the printed numbers and the files."""
@@ -113,8 +138,6 @@ class Comparison:
             steps = pluralize(actual.steps, "step")
             return [Finding("failure", f"the run takes {steps} instead of {self.baseline.steps}")]
         others = [*self._metrics(actual), *self._printed(actual), *self._files(actual)]
-        if not self.is_exact:  # a number that depends on the weights may be equal twice by chance
-            others = [Finding("remark", finding.text) for finding in others]
         return [*self._weights(actual), *self._missing_files(actual), *others]
 
     def suspects(
@@ -132,7 +155,7 @@ class Comparison:
         harmless = (healthy or actual).values("variables")
         names = []
         last_step = max((step for step, _ in found), default=0)
-        for (step, name), expected in self._repeatable("variables").items():
+        for (step, name), expected in self._repeatable_variables().items():
             if at_end and step != last_step:
                 continue
             values = found[step, name]
@@ -145,15 +168,19 @@ class Comparison:
         """Return the files that cannot be compared, since the undisturbed runs differ in all parts."""
         names = []
         for name, content in self.baseline.files.items():
-            repeated = self._counterpart(name, self._repeat)
-            if repeated is None or (content.parts and not content.parts & repeated.parts):
+            repeated = self._repeated(name)
+            stable = content.parts.intersection(*(one.parts for one in repeated))
+            if not repeated or (content.parts and not stable and not content.tensors):
                 names.append(name)
         return names
 
-    def _repeatable(self, *kinds: Kind) -> dict[tuple[int, str], set[str]]:
-        """Return the baseline's values of those names that are equal in all steps of the repeat."""
-        values, repeated = self.baseline.values(*kinds), self._repeat.values(*kinds)
-        noisy = {name for step, name in values if values[step, name] != repeated[step, name]}
+    def _repeatable_variables(self) -> dict[tuple[int, str], set[str]]:
+        """Return the baseline's values of the variables that are equal in all steps of the repeats."""
+        values = self.baseline.values("variables")
+        noisy = set()
+        for repeat in self._repeats:
+            repeated = repeat.values("variables")
+            noisy |= {name for step, name in values if values[step, name] != repeated[step, name]}
         return {
             (step, name): value
             for (step, name), value in values.items()
@@ -161,30 +188,50 @@ class Comparison:
         }
 
     def _weights(self, actual: Observation) -> Iterator[Finding]:
-        names = _differing_tensors(self.baseline, actual)
-        distance = _distance(self.baseline, actual)
-        if names and (self.is_exact or distance > NOISE_FACTOR * self.noise):
-            amount = f" by {100 * distance:.3g} %" if distance else ""
-            more = f" and {pluralize(len(names) - 1, 'other tensor')}" if names[1:] else ""
-            yield Finding("failure", f"the weights differ{amount}, in `{names[0]}`{more}")
+        tensors = {**actual.weights, **self.baseline.weights}
+        noises = self._weight_noises
+        scale = magnitude(tensor for name, tensor in tensors.items() if name in noises)
+        distances = _weight_distances(self.baseline, actual)
+        agreement, names = _worst(
+            {
+                name: judge_tensor(tensors[name], distance, noises.get(name, 0), self.noise, scale)
+                for name, distance in distances.items()
+            }
+        )
+        if names:
+            name = max(names, key=distances.__getitem__)
+            more = f", and in {pluralize(len(names) - 1, 'other tensor')}" if names[1:] else ""
+            amount = _amount(distances[name], noises.get(name, 0))
+            yield _finding(agreement, f"the weights differ in `{name}` {amount}{more}")
 
     def _metrics(self, actual: Observation) -> Iterator[Finding]:
+        values = self.baseline.values("step", "metrics")
+        noises = defaultdict[str, float](float)
+        for repeat in self._repeats:
+            repeated = repeat.values("step", "metrics")
+            for (step, name), expected in values.items():
+                distances = (_distance(one, repeated[step, name]) for one in expected)
+                noises[name] = max(noises[name], *distances)
         found = actual.values("step", "metrics")
-        wrong: dict[str, Finding] = {}
-        missing: dict[str, Finding] = {}
-        for (step, name), expected in self._repeatable("step", "metrics").items():
+        worst = dict.fromkeys(noises, Agreement.SAME)
+        findings: dict[str, Finding] = {}
+        for (step, name), expected in values.items():
+            if is_timing(name):
+                continue
             subject = f"after {pluralize(step, 'step')}, the metric `{name}`"
-            if unexpected := found[step, name] - expected:
-                text = f"{subject} is {min(unexpected)} instead of {min(expected)}"
-                wrong.setdefault(name, Finding("failure", text))
-            elif not found[step, name]:
-                missing.setdefault(name, Finding("remark", f"{subject} is not logged"))
-        yield from (missing | wrong).values()
+            if not found[step, name] and not noises[name]:
+                findings.setdefault(name, Finding("remark", f"{subject} is not logged"))
+            for value in sorted(found[step, name] - expected):
+                agreement = judge_number(_distance(value, expected), noises[name], self.noise)
+                if agreement > worst[name]:
+                    worst[name] = agreement
+                    text = f"{subject} is {value} instead of {min(expected)}"
+                    findings[name] = _finding(agreement, text)
+        yield from findings.values()
 
     def _printed(self, actual: Observation) -> Iterator[Finding]:
-        mismatches = compare_lines(
-            self.baseline.printed(), self._repeat.printed(), actual.printed()
-        )
+        repeated = [repeat.printed() for repeat in self._repeats]
+        mismatches = compare_lines(self.baseline.printed(), repeated, actual.printed(), self.noise)
         had_fault, steps = bool(actual.select("fault")), actual.steps
         lasting, passing = [], []
         for mismatch in mismatches:
@@ -221,27 +268,35 @@ class Comparison:
         ]
         if not names:
             return None
-        lines = [line for one in names for line in other.files[one].lines]
-        return Content(lines, frozenset(part for one in names for part in other.files[one].parts))
+        files = [other.files[one] for one in names]
+        return Content(
+            [line for file in files for line in file.lines],
+            frozenset(part for file in files for part in file.parts),
+            {part: tensor for file in files for part, tensor in file.tensors.items()},
+        )
+
+    def _repeated(self, name: str) -> list[Content]:
+        """Return a file's counterpart in each repeat, or nothing if one of them lacks it."""
+        files = [self._counterpart(name, repeat) for repeat in self._repeats]
+        written = [file for file in files if file is not None]
+        return written if len(written) == len(files) else []
 
     def _missing_files(self, actual: Observation) -> Iterator[Finding]:
         for name in self.baseline.files:
-            is_expected = self._counterpart(name, self._repeat) is not None
-            if is_expected and self._counterpart(name, actual) is None:
+            if self._repeated(name) and self._counterpart(name, actual) is None:
                 yield Finding("failure", f"{name} is not written")
 
     def _files(self, actual: Observation) -> Iterator[Finding]:
         had_fault = bool(actual.select("fault"))
         for name, expected in self.baseline.files.items():
-            repeated, found = self._counterpart(name, self._repeat), self._counterpart(name, actual)
-            if repeated is None or found is None:
+            repeated = self._repeated(name)
+            found = self._counterpart(name, actual)
+            if not repeated or found is None:
                 continue
-            if lacking := (expected.parts & repeated.parts) - found.parts:
-                part = min(lacking).rpartition("=")[0]
-                where = f", in `{part}`" if part else ""
-                yield Finding("failure", f"{name} has other contents{where}")
+            yield from self._parts(name, repeated, found)
             lasting, passing = [], []
-            for mismatch in compare_lines(expected.lines, repeated.lines, found.lines):
+            lines = [file.lines for file in repeated]
+            for mismatch in compare_lines(expected.lines, lines, found.lines, self.noise):
                 if mismatch.found is None:  # a killed process loses the lines in its buffer
                     lasts = mismatch.expected is expected.lines[-1]
                 else:
@@ -252,6 +307,45 @@ class Comparison:
                     passing.append(mismatch)
             yield from _describe(name, lasting, passing)
 
+    def _parts(self, name: str, repeated: Sequence[Content], found: Content) -> Iterator[Finding]:
+        """Compare the arrays and numbers in a file that is not text."""
+        expected = self.baseline.files[name]
+        noises = _largest(map(expected.distances, repeated))
+        numbers = {part for part, tensor in expected.tensors.items() if tensor.sketch.size == 1}
+        arrays = expected.tensors.keys() - numbers
+        scale = magnitude(expected.tensors[part] for part in arrays & noises.keys())
+        # In a list of durations, some are close to those of another run by chance.
+        list_noises = _largest({_name_of(part): noises[part]} for part in numbers & noises.keys())
+        distances = expected.distances(found)
+        agreements = {}
+        for part, distance in distances.items():
+            noise = noises.get(part, 0.0)
+            if part in arrays:
+                tensor = expected.tensors[part]
+                agreements[part] = judge_tensor(tensor, distance, noise, self.noise, scale)
+            elif not noise:
+                agreements[part] = judge_number(distance, 0.0, self.noise)
+            elif part in numbers:
+                agreements[part] = judge_number(distance, list_noises[_name_of(part)], self.noise)
+            elif not self.is_exact and "tfevents" not in name:  # TensorBoard's logs have the time
+                remedy = "save arrays with torch.save, NumPy or safetensors"
+                yield Finding(
+                    "undecided", f"{name} varies, and its numbers are unreadable: {remedy}"
+                )
+        agreement, parts = _worst(agreements)
+        if parts:
+            part = min(parts)
+            text = f"{name} has other contents"
+            if _name_of(part):
+                text += f", in `{_name_of(part)}`"
+            if part in expected.tensors:
+                text += f", {_amount(distances[part], noises.get(part, 0))}"
+            yield _finding(agreement, text)
+
+
+def _name_of(part: str) -> str:
+    return part.rpartition("=")[0]
+
 
 def _without_digits(name: str) -> str:
     return re.sub(r"\d+", "0", name)
@@ -261,7 +355,7 @@ def _describe(subject: str, lasting: list[Mismatch], passing: list[Mismatch]) ->
     """Yield one finding for all mismatches of an output or a file, if there are any."""
     if not (mismatches := lasting + passing):
         return
-    first = mismatches[0]
+    first = max(lasting or passing, key=lambda mismatch: mismatch.agreement)
     expected = textwrap.shorten(first.expected.text, MAX_QUOTED_CHARS)
     if first.found is None:
         text = f'{subject} lacks "{expected}"'
@@ -270,26 +364,45 @@ def _describe(subject: str, lasting: list[Mismatch], passing: list[Mismatch]) ->
         text = f'{subject} has "{found}" instead of "{expected}"'
     if len(mismatches) > 1:
         text += f" ({len(mismatches):,} lines differ)"
-    yield Finding("failure" if lasting else "remark", text)
+    yield _finding(first.agreement, text) if lasting else Finding("remark", text)
 
 
-def _differing_tensors(first: Observation, second: Observation) -> list[str]:
-    ones = {name: tensor.digest for name, tensor in first.weights.items()}
-    others = {name: tensor.digest for name, tensor in second.weights.items()}
-    return [name for name in ones | others if ones.get(name) != others.get(name)]
+def _finding(agreement: Agreement, text: str) -> Finding:
+    if agreement is Agreement.DIFFERENT:
+        return Finding("failure", text)
+    return Finding("undecided", f"{text}, which may be noise or a defect")
 
 
-def _distance(first: Observation, second: Observation) -> float:
-    """Return the norm of the difference between two runs' sampled weights, relative to the larger."""
+def _amount(distance: float, noise: float) -> str:
+    measured = f" (undisturbed runs: {100 * noise:.3g} %)" if noise else ""
+    return f"by {100 * distance:.3g} %{measured}"
 
-    def flatten(run: Observation) -> Floats:
-        samples = [run.weights[name].sample for name in sorted(run.weights)]
-        values: Floats = np.concatenate([np.zeros(1), *samples])
-        values[~np.isfinite(values)] = 0.0
-        return values
 
-    one, other = flatten(first), flatten(second)
-    if one.shape != other.shape:
-        return 1.0
-    scale = max(np.linalg.norm(one), np.linalg.norm(other))
-    return float(np.linalg.norm(one - other) / scale) if scale else 0.0
+def _worst(agreements: Mapping[str, Agreement]) -> tuple[Agreement, list[str]]:
+    """Return the worst disagreement, and the names that have it. There are none if all agree."""
+    worst = max([Agreement.UNDECIDED, *agreements.values()])
+    return worst, [name for name, agreement in agreements.items() if agreement is worst]
+
+
+def _largest(measurements: Iterable[Mapping[str, float]]) -> dict[str, float]:
+    """Return the largest distance that was measured for each name."""
+    largest: dict[str, float] = {}
+    for distances in measurements:
+        for name, distance in distances.items():
+            largest[name] = max(distance, largest.get(name, 0.0))
+    return largest
+
+
+def _distance(value: str, others: Iterable[str]) -> float:
+    """Return the relative distance from one of `Observation.values` to the nearest of ``others``."""
+    return min((number_distance(float(value), float(other)) for other in others), default=1.0)
+
+
+def _weight_distances(first: Observation, second: Observation) -> dict[str, float]:
+    """Return the relative distance in each tensor that differs between two runs."""
+    distances = dict.fromkeys(first.weights.keys() ^ second.weights.keys(), 1.0)
+    for name, tensor in first.weights.items():
+        other = second.weights.get(name, tensor)
+        if other.digest != tensor.digest:
+            distances[name] = tensor_distance(tensor, [other])
+    return distances

@@ -16,13 +16,15 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from nodes.frameworks.check import determinism
 from nodes.frameworks.check.journal import VARIABLE, JournalEntry, Kind, RehearsalJournal
+from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, SaveState, StepSummary
 from nodes.frameworks.messages import SETUP, ReportScript, ScriptDirective
 from nodes.frameworks.state import ScriptState, suspects
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.peer import WorkerPeer
-from paramserver.errors import NotReady, UserError
+from paramserver.errors import ModelTooLarge, NotReady, UserError
 
 log = logging.getLogger(__name__)
 
@@ -98,13 +100,19 @@ class RehearsalGroup(ClusterGroup):
         """Return an empty tuple: a check never merges microbatches, since that depends on timing."""
         return ()
 
+    def configure_framework(self) -> None:
+        """Ask for determinism. A script may undo that, so each loop asks again."""
+        determinism.configure_torch(is_strict=self._instructions.is_strict)
+
     def begin_phase(self, state: ScriptState) -> None:
         """See `Rehearsal.begin_phase`."""
         self._state = state
         self._phase += 1
+        self.configure_framework()
 
     def cut(self, position: Sequence[int], first: int, over: Literal["epochs", "steps"]) -> int:
         """See `Rehearsal.cut`."""
+        self.configure_framework()
         # The earliest worker decides, since a later one may begin at the script's own checkpoint.
         for record in self._journal.read("loop"):
             if record.text == str(position):
@@ -125,10 +133,22 @@ class RehearsalGroup(ClusterGroup):
         for line in report.lines:
             if line.step != SETUP:
                 self._journal.append(JournalEntry("line", self._pid, line.step, text=line.text))
-        if report.end is not None and report.end.exit_code:
+        if report.end is not None and report.end.cause == ModelTooLarge.__name__:
+            self._record("out_of_memory", report.end.error)
+        elif report.end is not None and report.end.exit_code:
             self._record(report.rejection or "failed", report.end.error)
         elif directive.end is not None and directive.end.exit_code == UserError.exit_code:
             self._record("turned_away", directive.end.error)
+
+    def join(self, description: Description) -> Path | None:
+        """See `Group.join`."""
+        self._record("device", description.kind)
+        return super().join(description)
+
+    def report_inexact(self, reason: str) -> None:
+        """See `Group.report_inexact`."""
+        super().report_inexact(reason)
+        self._record("inexact", reason)
 
     def confirm(self) -> None:
         """See `Group.confirm`."""

@@ -14,6 +14,7 @@ VARIABLE = "_PARAMSERVER_CHECK"
 Fault = Literal["pause", "join", "kill", "stop"]
 Kind = Literal[
     "started",  # a process begins to execute the script
+    "device",  # it joins the run: `text` is its `Description.kind`
     "loop",  # a loop begins: `text` is its position, and `values` has the index at which it is cut
     "step",  # a step has ended: `values` has its metrics
     "boundary",  # the boundary after a step: `text` is its place
@@ -26,6 +27,8 @@ Kind = Literal[
     "deferred",  # a newcomer waits for the next epoch, because of `text`
     "turned_away",  # a newcomer will not try again, because of `text`
     "failed",  # the script has failed with the error `text`
+    "out_of_memory",  # or it has run out of memory, as `text` says
+    "inexact",  # the run has gone on although it is no longer bit-identical, because of `text`
 ]
 
 
@@ -39,6 +42,7 @@ class Instructions:
         timeout: The seconds for which a scenario may record nothing before it is given up.
         fault: The fault to inject, if any. A pause only makes the script's timers differ.
         fault_step: The number of steps before the fault.
+        is_strict: Whether an operator without a deterministic form fails; see `determinism`.
     """
 
     epochs: int
@@ -46,6 +50,7 @@ class Instructions:
     timeout: float
     fault: Fault | None = None
     fault_step: int = 0
+    is_strict: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,14 @@ from typing import Literal, NamedTuple
 
 from nodes.frameworks.check.comparison import Comparison, Finding, Observation
 from nodes.frameworks.check.journal import Fault, JournalEntry
+from nodes.frameworks.check.noise import MAX_NOISE
 from paramserver.base import pluralize
 
-MAX_NOISE = 1e-3
-"""If undisturbed runs differ by more than this share of their weights, noise would hide a defect."""
+NOISE_REMARK = Finding(
+    "remark",
+    "for an exact comparison, seed all generators, and check on the CPU if an operator has no "
+    "deterministic form",
+)
 MICROBATCH_REMARK = Finding(
     "remark",
     "a variable that the loop over a batch sets has only one worker's microbatches: after that loop, "
@@ -47,9 +51,9 @@ class ScenarioResult:
 
     Attributes:
         name: The scenario's name.
-        status: A scenario is inconclusive if its fault did not happen, or if noise would hide a defect.
+        status: A scenario is inconclusive if it has no failure, but something is undecided.
         summary: What has happened, in a few words.
-        findings: The failures, and then the warnings and remarks.
+        findings: The failures, what is undecided, and then the warnings and remarks.
         suspects: The unregistered variables that may explain a difference, or that differ to the end.
     """
 
@@ -90,11 +94,14 @@ def judge_baseline(run: Observation) -> ScenarioResult:
         f"{pluralize(run.steps, 'step')} in {pluralize(epochs, 'epoch')}, "
         f"{pluralize(len(run.files), 'file')} written"
     )
-    return _conclude(ALONE, summary, _incidents(run), is_conclusive=run.steps > 0)
+    findings = _incidents(run)
+    if not run.steps:
+        findings.append(Finding("undecided", "the script takes no step"))
+    return _conclude(ALONE, summary, findings)
 
 
 def judge_repeat(run: Observation, comparison: Comparison) -> ScenarioResult:
-    """Judge the second undisturbed run, and report what differs from the first without any fault."""
+    """Judge a further undisturbed run, and report what differs from the first without any fault."""
     if run.error is not None:
         return _unfinished(REPEAT, run)
     findings = _incidents(run)
@@ -105,15 +112,14 @@ def judge_repeat(run: Observation, comparison: Comparison) -> ScenarioResult:
     summary = "the same weights, bit for bit"
     if not comparison.is_exact:
         summary = f"the weights differ by {100 * comparison.noise:.3g} % without any fault"
-        text = "for an exact comparison, seed all generators, and use deterministic algorithms"
-        findings.append(Finding("remark", text))
-    return _conclude(REPEAT, summary, findings, is_conclusive=comparison.noise <= MAX_NOISE)
+        findings += [*_excessive_noise(comparison), NOISE_REMARK]
+    return _conclude(REPEAT, summary, findings)
 
 
 def judge(
     scenario: Scenario, run: Observation, comparison: Comparison, healthy: Observation | None
 ) -> ScenarioResult:
-    """Decide whether a scenario passes, by comparing its run with the two undisturbed runs.
+    """Decide whether a scenario passes, by comparing its run with the undisturbed runs.
 
     `Comparison.suspects` describes ``healthy``.
     """
@@ -127,20 +133,40 @@ def judge(
         suspects = comparison.suspects(run, healthy, at_end=True) if scenario.fault else []
         if suspects:
             findings.append(SUSPECTS_REMARK)
+    for reason in dict.fromkeys(record.text for record in run.select("inexact")):
+        # A run takes a small difference for rounding. Without any noise, it is the script's.
+        is_defect = comparison.is_exact and len(run.devices) <= 1
+        text = f"the run is not bit-identical: {reason}"
+        findings.append(Finding("failure" if is_defect else "undecided", text))
     if (omission := _omission(scenario, run)) is not None:
-        return _conclude(scenario, omission, findings, suspects, is_conclusive=False)
-    is_conclusive = comparison.noise <= MAX_NOISE
+        findings.append(Finding("undecided", omission))
+        return _conclude(scenario, "not rehearsed", findings, suspects)
+    findings += _excessive_noise(comparison)
     if any(finding.severity == "failure" for finding in differences):
         summary = "the results differ"
         if scenario.fault is None and not suspects:  # one worker does have the last microbatch
             findings.append(MICROBATCH_REMARK)
+    elif any(finding.severity == "undecided" for finding in differences):
+        summary = "noise may hide a difference"
     elif comparison.is_exact:
         summary = "the same weights, bit for bit"
     else:
         summary = "the weights differ no more than undisturbed runs allow"
     for fault in run.select("fault"):
         summary += f" (disturbed after step {fault.step} of {run.steps})"
-    return _conclude(scenario, summary, findings, suspects, is_conclusive=is_conclusive)
+    return _conclude(scenario, summary, findings, suspects)
+
+
+def skip(scenario: Scenario, reason: str) -> ScenarioResult:
+    """Return the result of a scenario that cannot be run."""
+    return _conclude(scenario, "not rehearsed", [Finding("undecided", reason)])
+
+
+def _excessive_noise(comparison: Comparison) -> list[Finding]:
+    if comparison.noise <= MAX_NOISE:
+        return []
+    text = f"undisturbed runs differ by more than {MAX_NOISE:.1%}, which would hide a defect"
+    return [Finding("undecided", text)]
 
 
 def _omission(scenario: Scenario, run: Observation) -> str | None:
@@ -166,6 +192,8 @@ def _incidents(run: Observation) -> list[Finding]:
     def describe(record: JournalEntry) -> Finding:
         if record.kind == "warning":
             return Finding("warning", record.text)
+        if record.kind == "undecided":
+            return Finding("undecided", record.text)
         if record.kind == "deferred":
             return Finding("remark", f"a new worker had to wait for the next epoch: {record.text}")
         if record.kind == "turned_away":
@@ -174,7 +202,9 @@ def _incidents(run: Observation) -> list[Finding]:
 
     # Each further try of a new worker gives nearly the same reason.
     rejections = run.select("turned_away") or run.select("deferred")
-    records = rejections[:1] + run.select("failed", "warning")
+    records = rejections[:1] + run.select("failed", "undecided")
+    undecided = {record.text for record in run.select("undecided")}
+    records += [record for record in run.select("warning") if record.text not in undecided]
     findings = [describe(record) for record in records if record.text not in (run.error or "")]
     if run.restarts:
         findings.append(Finding("remark", "the run had to restart from its last checkpoint"))
@@ -184,9 +214,27 @@ def _incidents(run: Observation) -> list[Finding]:
 def _unfinished(
     scenario: Scenario, run: Observation, suspects: Sequence[str] = ()
 ) -> ScenarioResult:
+    if run.select("out_of_memory"):
+        return _out_of_memory(scenario, run)
     findings = [Finding("failure", str(run.error)), *_incidents(run)]
     summary = f"the run ended after {pluralize(run.steps, 'step')}"
     return _conclude(scenario, summary, findings, suspects)
+
+
+def _out_of_memory(scenario: Scenario, run: Observation) -> ScenarioResult:
+    """Judge a run only up to its lack of memory, which is no defect, and may cause further errors."""
+    first = run.select("out_of_memory")[0]
+    earlier = Observation(run.records[: run.records.index(first)])
+    remedy = "give the script a smaller model or batch for the check"
+    if scenario.workers == "1":
+        text = f"a check never shrinks a microbatch: raise --microbatches, or {remedy}"
+    else:
+        text = (
+            f"two copies of the model do not fit: {remedy}, use a machine with two equal GPUs, or "
+            "check on the CPU, with CUDA_VISIBLE_DEVICES set to nothing"
+        )
+    findings = [Finding("undecided", text), Finding("remark", first.text), *_incidents(earlier)]
+    return _conclude(scenario, "out of memory", findings)
 
 
 def _conclude(
@@ -194,12 +242,12 @@ def _conclude(
     summary: str,
     findings: Sequence[Finding],
     suspects: Sequence[str] = (),
-    *,
-    is_conclusive: bool = True,
 ) -> ScenarioResult:
-    findings = sorted(findings, key=lambda finding: finding.severity != "failure")
-    if findings and findings[0].severity == "failure":
+    order = ("failure", "undecided", "warning", "remark")
+    findings = sorted(findings, key=lambda finding: order.index(finding.severity))
+    severities = {finding.severity for finding in findings}
+    if "failure" in severities:
         return ScenarioResult(scenario.name, "failed", summary, findings, suspects)
-    if not is_conclusive:
+    if "undecided" in severities:
         return ScenarioResult(scenario.name, "inconclusive", summary, findings, suspects)
     return ScenarioResult(scenario.name, "passed", summary, findings, suspects)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from nodes.frameworks.check import scenarios
+from nodes.frameworks.check import determinism, scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
 from nodes.frameworks.check.contents import read_content, read_weights
 from nodes.frameworks.check.journal import VARIABLE, Instructions, JournalEntry, RehearsalJournal
@@ -24,12 +25,14 @@ from paramserver.base import draw_status, echo
 from paramserver.checkpoint import MODEL_FILE
 from paramserver.errors import ParamserverError, UserError, error_class
 from paramserver.training import Result
-from paramserver_kernels.operating_system import allowed_cores
+from paramserver_kernels.operating_system import allowed_cores, find_gpus
 
 POLL_INTERVAL = 0.2
 NOTICE_INTERVAL = 30.0
 """The seconds between two lines of progress, if stderr is not a terminal."""
 EXIT_TIMEOUT = 3.0
+NOISY_REPEATS = 3
+"""The repeats of the first run if the weights are noisy. A single one may come close by chance."""
 MAX_LOG_LINES = 30
 """The lines of output that are shown if the script fails without any fault."""
 
@@ -62,6 +65,7 @@ class CheckSession:
         self._directory = directory
         self._instructions = instructions
         self._script = list(script)
+        self._chosen_gpu: dict[str, str] = {}
         command = ScriptCommand.parse(script)
         file = absolute(command.require_file())
         if (
@@ -86,23 +90,51 @@ class CheckSession:
         Raises:
             ParamserverError: The script fails even without a fault. The exit code is that of its run.
         """
-        baseline = self._observe(scenarios.ALONE, 0)
+        baseline = self._observe_baseline()
         yield scenarios.judge_baseline(baseline)
-        self._require_success(scenarios.ALONE, baseline)
-        fault_step = scenarios.choose_fault_step(baseline)
-        repeat = self._observe(scenarios.REPEAT, 1)
-        comparison = Comparison(baseline, repeat)
-        yield scenarios.judge_repeat(repeat, comparison)
-        self._require_success(scenarios.REPEAT, repeat)
-        healthy = self._observe(scenarios.TWO_WORKERS, 0)
+        if not self._has_finished(scenarios.ALONE, baseline):
+            yield from _skip_after(scenarios.ALONE)
+            return
+        repeats = [self._observe(scenarios.REPEAT, 1)]
+        if not Comparison(baseline, *repeats).is_exact:
+            while len(repeats) < NOISY_REPEATS and repeats[-1].error is None:
+                repeats.append(self._observe(scenarios.REPEAT, 1))
+        comparison = Comparison(baseline, *repeats)
+        yield scenarios.judge_repeat(repeats[-1], comparison)
+        if not self._has_finished(scenarios.REPEAT, repeats[-1]):
+            yield from _skip_after(scenarios.REPEAT)
+            return
+        healthy = self._observe_two_workers()
         yield scenarios.judge(scenarios.TWO_WORKERS, healthy, comparison, None)
+        fault_step = scenarios.choose_fault_step(baseline)
         for scenario in (scenarios.JOIN, scenarios.KILL, scenarios.RESUME):
             if fault_step is None:
                 reason = "the script has no boundary between two steps at which to disturb it"
-                yield ScenarioResult(scenario.name, "inconclusive", reason)
+                yield scenarios.skip(scenario, reason)
+            elif scenario.workers != "1" and healthy.select("out_of_memory"):
+                yield scenarios.skip(scenario, "two copies of the model do not fit")
             else:
                 disturbed = self._observe(scenario, fault_step)
                 yield scenarios.judge(scenario, disturbed, comparison, healthy)
+
+    def _observe_baseline(self) -> Observation:
+        """Run the script alone, with the strictest request for determinism that it can meet."""
+        run = self._observe(scenarios.ALONE, 0)
+        if run.error is None or not determinism.is_refusal("".join(self._log(scenarios.ALONE))):
+            return run
+        echo("An operator seems to have no deterministic form, so the check measures its noise.")
+        self._instructions = replace(self._instructions, is_strict=False)
+        return self._observe(scenarios.ALONE, 0)
+
+    def _observe_two_workers(self) -> Observation:
+        """Run the script on two workers, which get a GPU each only if those round alike."""
+        run = self._observe(scenarios.TWO_WORKERS, 0)
+        variable, gpus = find_gpus()
+        if gpus is None or len(gpus) < 2 or len(run.devices) < 2:
+            return run
+        echo(f"Unlike GPUs round differently, so the workers share one: {variable}={gpus[0]}.")
+        self._chosen_gpu = {variable: gpus[0]}
+        return self._observe(scenarios.TWO_WORKERS, 0)
 
     def _folder(self, scenario: Scenario) -> Path:
         return self._directory / scenario.name.replace(" ", "-")
@@ -110,9 +142,10 @@ class CheckSession:
     def _log(self, scenario: Scenario) -> list[str]:
         return (self._folder(scenario) / "driver.log").read_text(errors="replace").splitlines()
 
-    def _require_success(self, scenario: Scenario, run: Observation) -> None:
-        if run.error is None:
-            return
+    def _has_finished(self, scenario: Scenario, run: Observation) -> bool:
+        """Return False if an undisturbed run has lacked memory, and raise any other error of it."""
+        if run.error is None or run.select("out_of_memory"):
+            return run.error is None
         advice = ""
         if run.exit_code != UserError.exit_code:
             advice = (
@@ -127,6 +160,7 @@ class CheckSession:
     def _observe(self, scenario: Scenario, fault_step: int) -> Observation:
         """Run one scenario in a fresh workspace, and collect its results."""
         journal = RehearsalJournal(self._folder(scenario))
+        shutil.rmtree(journal.directory, ignore_errors=True)  # of the scenario's earlier try
         journal.create(replace(self._instructions, fault=scenario.fault, fault_step=fault_step))
         try:
             draw_status(f"{scenario.name}: copying files")
@@ -139,6 +173,8 @@ class CheckSession:
         for line in self._log(scenario):
             if line.startswith("warning: "):  # the driver's own, which no worker has recorded
                 journal.append(JournalEntry("warning", text=line.removeprefix("warning: ")))
+        if journal.read("out_of_memory"):
+            return Observation(journal.read(), error="a worker has run out of memory")
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)
@@ -184,8 +220,11 @@ class CheckSession:
         variables = {
             name: value
             for name, value in os.environ.items()
-            if name != "PARAMSERVER_MODE" and not (name.startswith("PARAMSERVER_") and "__" in name)
+            if name not in ("PARAMSERVER_MODE", "PARAMSERVER_WARN_ONLY")
+            and not (name.startswith("PARAMSERVER_") and "__" in name)
         }
+        variables = determinism.environment(variables, is_strict=self._instructions.is_strict)
+        variables |= self._chosen_gpu
         return variables | {VARIABLE: str(journal.directory), "PWD": str(self._workspace.directory)}
 
     def _watch(
@@ -196,7 +235,7 @@ class CheckSession:
         *,
         stops: bool,
     ) -> None:
-        """Show a run's progress until it ends. If ``stops`` is true, stop it at its fault.
+        """Show a run's progress until it ends or lacks memory. With ``stops``, stop it at its fault.
 
         Raises:
             TimeoutError: The workers have recorded nothing for too long.
@@ -204,7 +243,7 @@ class CheckSession:
         started = noticed_at = time.monotonic()
         title = f"[{SCENARIOS.index(scenario) + 1}/{len(SCENARIOS)}] {scenario.name}"
         timeout = self._instructions.timeout
-        while driver.poll() is None:
+        while driver.poll() is None and not journal.read("out_of_memory"):
             time.sleep(POLL_INTERVAL)
             now = time.monotonic()
             if stops and journal.read("fault"):
@@ -219,6 +258,11 @@ class CheckSession:
             if not draw_status(status) and now - noticed_at > NOTICE_INTERVAL:
                 noticed_at = now
                 echo(status)
+
+
+def _skip_after(scenario: Scenario) -> Iterator[ScenarioResult]:
+    for later in SCENARIOS[SCENARIOS.index(scenario) + 1 :]:
+        yield scenarios.skip(later, "there are no undisturbed runs to compare with")
 
 
 def _awaited(scenario: Scenario, journal: RehearsalJournal) -> str:

@@ -1,9 +1,9 @@
 """Compares the numbers in the lines that runs have printed or written. It does no I/O.
 
-A line's *template* is its text without its numbers, such as "epoch # loss # took #". If a number
-differs between two undisturbed runs, its column is ignored in all lines of that template. A rounded
-duration can still be equal twice, so a number that is labeled as a time, a speed or an amount of memory
-is never read at all.
+A line's *template* is its text without its numbers, such as "epoch # loss # took #". A column of
+numbers has one noise for all lines of its template, and is ignored if it varies as a timer does. A
+rounded duration can still be equal twice, so a number that is labeled as a time, a speed or an amount
+of memory is never read at all.
 """
 
 from __future__ import annotations
@@ -13,6 +13,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from nodes.frameworks.check.noise import Agreement, judge_number, number_distance
+
+MIN_ROUNDED_DIGITS = 3
+"""Noise may change the last digit of a fraction that has at least this many significant digits."""
 _NUMBER = r"(?:[-+]?\d+(?:\.\d+)?(?:e[-+]?\d+)?|-?\b(?:nan|inf)\b)"
 _LABEL = (
     r"(?<![a-z])(?:(?:run|wall)?time|timestamp|elapsed|took|eta|duration|remaining|speed|throughput"
@@ -44,17 +48,22 @@ class Mismatch(NamedTuple):
         found: The line with other numbers that stands in its place, if there is one.
         is_first: True if no earlier line has the same text, apart from its numbers.
         is_last: True if no later line has that text.
+        agreement: Whether noise may explain the other numbers.
     """
 
     expected: TextLine
     found: str | None
     is_first: bool
     is_last: bool
+    agreement: Agreement
 
 
 class _Row(NamedTuple):
     line: TextLine
     numbers: list[str]
+
+
+_Groups = defaultdict[tuple[object, ...], list[_Row]]
 
 
 def is_timing(name: str) -> bool:
@@ -63,26 +72,30 @@ def is_timing(name: str) -> bool:
 
 
 def compare_lines(
-    baseline: Sequence[TextLine], repeat: Sequence[TextLine], actual: Sequence[TextLine]
+    baseline: Sequence[TextLine],
+    repeats: Sequence[Sequence[TextLine]],
+    actual: Sequence[TextLine],
+    floor: float,
 ) -> list[Mismatch]:
-    """Return the lines that both undisturbed runs have, and that ``actual`` lacks.
+    """Return the lines that all undisturbed runs have, and that ``actual`` lacks.
 
     Further lines in ``actual`` are no mismatch, because a restarted script repeats its set-up.
+    ``floor`` is the noise of the weights.
     """
-    repeated, found = _by_template(repeat), _by_template(actual)
+    repeated = [_by_template(repeat) for repeat in repeats]
+    found = _by_template(actual)
     mismatches = []
     for template, rows in _by_template(baseline).items():
-        if len(rows) != len(repeated[template]):
-            continue
-        pairs = list(zip(rows, repeated[template], strict=True))
-        if any(one.line.step != other.line.step for one, other in pairs):
+        steps = [row.line.step for row in rows]
+        if any([row.line.step for row in repeat[template]] != steps for repeat in repeated):
             continue  # the script prints this line by the clock
-        columns = [
-            column
-            for column in range(len(rows[0].numbers))
-            if all(one.numbers[column] == other.numbers[column] for one, other in pairs)
+        distances = [
+            _distances(one, other, floor)
+            for repeat in repeated
+            for one, other in zip(rows, repeat[template], strict=True)
         ]
-        mismatches += _compare_rows(rows, found[template], columns)
+        noises = [max(column) for column in zip(*distances, strict=True)]
+        mismatches += _compare_rows(rows, found[template], noises, floor)
     return mismatches
 
 
@@ -96,24 +109,60 @@ def _by_template(lines: Sequence[TextLine]) -> defaultdict[tuple[str, ...], list
     return rows
 
 
-def _compare_rows(expected: list[_Row], found: list[_Row], columns: list[int]) -> list[Mismatch]:
-    """Compare the given columns in the lines of one template."""
+def _distances(one: _Row, other: _Row, floor: float) -> list[float]:
+    """Return the relative difference in each column of two lines."""
+    distances = []
+    for first, second in zip(one.numbers, other.numbers, strict=True):
+        distance = number_distance(float(first), float(second))
+        digits = first.lower().partition("e")[0].replace(".", "").lstrip("+-0")
+        is_rounded = "." in first and len(digits) >= MIN_ROUNDED_DIGITS
+        if floor and is_rounded and distance * float(digits) < 1.5:  # in units of the last digit
+            distance = 0.0
+        distances.append(distance)
+    return distances
+
+
+def _compare_rows(
+    expected: list[_Row], found: list[_Row], noises: list[float], floor: float
+) -> list[Mismatch]:
+    """Compare the lines of one template, whose columns have the given noise."""
+
+    def agreement(row: _Row, other: _Row) -> Agreement:
+        columns = zip(_distances(row, other, floor), noises, strict=True)
+        judged = (judge_number(distance, noise, floor) for distance, noise in columns)
+        return max(judged, default=Agreement.SAME)
 
     def key(row: _Row) -> tuple[object, ...]:
-        return row.line.step, *(row.numbers[column] for column in columns)
+        """Return what a line shares with its counterpart, so that a search need not try all lines."""
+        columns = zip(row.numbers, noises, strict=True)
+        stable = [number for number, noise in columns if not noise]
+        return row.line.step, *(number for number in stable if number.isdigit() or not floor)
 
-    expected_keys, found_keys = set(map(key, expected)), set(map(key, found))
-    unexpected = {row.line.step: row for row in found if key(row) not in expected_keys}
+    def grouped(rows: list[_Row]) -> _Groups:
+        groups: _Groups = defaultdict(list)
+        for row in rows:
+            groups[key(row)].append(row)
+        return groups
+
+    def occurs(row: _Row, groups: _Groups) -> bool:
+        return any(agreement(row, other) is Agreement.SAME for other in groups[key(row)])
+
+    expected_groups = grouped(expected)
+    found_groups = grouped(found)
+    unexpected = {row.line.step: row for row in found if not occurs(row, expected_groups)}
     mismatches = []
     for index, row in enumerate(expected):
-        substitute: _Row | None
+        substitute = unexpected.get(row.line.step)
         if len(found) == len(expected) and found[index].line.step == row.line.step:
             substitute = found[index]
-            is_present = key(substitute) == key(row)
-        else:
-            substitute = unexpected.get(row.line.step)
-            is_present = key(row) in found_keys
-        if not is_present:
-            text = substitute.line.text if substitute is not None else None
-            mismatches.append(Mismatch(row.line, text, index == 0, index == len(expected) - 1))
+        elif occurs(row, found_groups):
+            continue
+        text = None
+        judged = Agreement.DIFFERENT
+        if substitute is not None:
+            text = substitute.line.text
+            judged = agreement(row, substitute)
+        if judged is not Agreement.SAME:
+            is_last = index == len(expected) - 1
+            mismatches.append(Mismatch(row.line, text, index == 0, is_last, judged))
     return mismatches

@@ -113,6 +113,9 @@ class ClusterGroup:
         """See `Group.share`."""
         return self._replica.share(parts)
 
+    def configure_framework(self) -> None:
+        """Change the settings of a framework that the script has imported. Only a check does so."""
+
     def claim_main(self) -> bool:
         """See `Group.claim_main`."""
         return self.is_main if self.joined else self._call(self._worker.claim_main)

@@ -107,6 +107,7 @@ class _SetUpTorch:
                 execute(module)
                 if module.__name__ == name:  # a loader may serve other modules too
                     module.manual_seed(self._group.seed)
+                    self._group.configure_framework()
                     optimizers = importlib.import_module("torch.optim.optimizer")
                     optimizers.register_optimizer_step_pre_hook(self._before_step)
 

@@ -58,6 +58,21 @@ def test_a_plain_counter_and_one_workers_metric_are_named(home: Path) -> None:
     assert "main.iteration" in results["resume"]["suspects"]
 
 
+@pytest.mark.long
+def test_noise_does_not_fail_a_correct_script(home: Path) -> None:
+    results = check(home, "fit.py", "--noisy", exit_code=0)
+    assert "without any fault" in results["alone again"]["summary"]
+
+
+@pytest.mark.long
+def test_neither_noise_nor_a_lack_of_memory_hides_a_wrong_average(home: Path) -> None:
+    results = check(home, "fit.py", "--noisy", "--average", "--large", exit_code=1)
+    statuses = [one["status"] for one in results.values()]
+    assert statuses == ["passed"] * 2 + ["inconclusive"] * 3 + ["failed"]
+    assert "two copies" in str(results["two workers"]["findings"])
+    assert "average.npy has other contents" in str(results["resume"]["findings"])
+
+
 def test_an_interrupt_ends_the_run_and_removes_the_copy(home: Path) -> None:
     pid = home / "pid"
     (home / "hang.py").write_text(

@@ -1,13 +1,17 @@
 """What counts as a failure, what as a remark, and what is ignored."""
 
+import pickle
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from nodes.frameworks.check import scenarios
-from nodes.frameworks.check.comparison import Comparison, Content, Observation, TensorSummary
+from nodes.frameworks.check.comparison import Comparison, Content, Observation
+from nodes.frameworks.check.contents import read_content
 from nodes.frameworks.check.journal import JournalEntry
+from nodes.frameworks.check.noise import TensorSummary
 from nodes.frameworks.check.text import TextLine
 
 FAULT = JournalEntry("fault", step=6, epoch=1)
@@ -17,7 +21,7 @@ JOINED = (FAULT, JournalEntry("started", pid=2), JournalEntry("step", pid=2, ste
 def run(*records: JournalEntry, weight: float = 1.0, **files: Content) -> Observation:
     """Return a run of three epochs of four steps."""
     steps = [JournalEntry("step", step=step + 1, epoch=step // 4) for step in range(12)]
-    weights = {"w": TensorSummary(repr(weight), np.array([weight], np.float32))}
+    weights = {"w": TensorSummary(repr(weight), np.array([weight]))}
     return Observation([*records, *steps], weights, files)
 
 
@@ -45,6 +49,7 @@ def severities(
         (1.0, 1.0, "passed"),
         (1.0, 1.0 + 1e-12, "failed"),
         (1.00001, 1.00005, "passed"),
+        (1.00001, 1.0005, "inconclusive"),
         (1.00001, 1.01, "failed"),
         (1.5, 1.4, "inconclusive"),
     ],
@@ -68,6 +73,8 @@ def test_weights_may_differ_only_as_undisturbed_runs_do(
         ((*JOINED, JournalEntry("deferred", pid=2, text="data"), *JOINED[1:]), "passed"),
         ((*JOINED, JournalEntry("turned_away", pid=2, text="data")), "failed"),
         ((*JOINED, JournalEntry("failed", text="NameError")), "failed"),
+        ((*JOINED, JournalEntry("undecided", text="cannot tell")), "inconclusive"),
+        ((*JOINED, JournalEntry("inexact", text="resynchronized")), "failed"),
     ],
 )
 def test_equal_results_pass_only_if_a_worker_has_joined(
@@ -194,3 +201,75 @@ def test_faults_do_not_strike_between_two_loops_of_an_epoch() -> None:
     records = [JournalEntry("boundary", step=step, text="step") for step in range(1, 8)]
     records += [JournalEntry("loop", step=4), JournalEntry("step", step=8)]
     assert scenarios.choose_fault_step(Observation(records)) == 5
+
+
+@pytest.mark.parametrize("where", ["tensor", "metric", "output", "log", "npy", "npz", "pickle"])
+@pytest.mark.parametrize(
+    ("weight_noise", "noise", "error", "expected"),
+    [
+        (1e-6, 1e-5, 5e-5, []),
+        (1e-6, 1e-5, 5e-4, ["undecided"]),
+        (1e-6, 1e-5, 5e-3, ["failure"]),
+        (1e-6, 1e-2, 2e-2, ["undecided"]),
+        (1e-6, 0, 5e-6, []),
+        (1e-6, 0, 5e-4, ["failure"]),
+        (0, 1e-5, 5e-5, []),
+        (0, 1e-5, 5e-3, ["failure"]),
+        (0, 0, 1e-8, ["failure"]),
+    ],
+)
+def test_each_value_is_judged_by_its_own_noise(
+    where: str, weight_noise: float, noise: float, error: float, expected: list[str], tmp_path: Path
+) -> None:
+    def observe(weight: float, value: float) -> Observation:
+        if where == "metric":
+            return run(JournalEntry("metrics", values={"score": value}), weight=weight)
+        if where == "output":
+            return run(line(f"score {value:.10f}"), weight=weight)
+        if where == "tensor":
+            weights = {**run(weight=weight).weights, "other": run(weight=value).weights["w"]}
+            return replace(run(), weights=weights)
+        with (tmp_path / "file").open("wb") as file:
+            if where == "log":
+                file.write(f"score {value:.10f}".encode())
+            elif where == "pickle":
+                pickle.dump({"scores": [7.0, float(value)]}, file)
+            else:
+                save = np.save if where == "npy" else np.savez
+                save(file, value * np.arange(10_000))
+        return run(weight=weight, file=read_content(tmp_path / "file"))
+
+    repeat = observe(1 + weight_noise, 1 + noise)
+    assert severities(observe(1, 1), observe(1 - weight_noise, 1 + error), repeat) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [("0.123", "0.124", []), ("0.123", "0.125", ["failure"]), ("0.001", "0.002", ["failure"])],
+)
+def test_noise_may_change_the_last_printed_digit(
+    first: str, second: str, expected: list[str]
+) -> None:
+    repeat = run(line(first), weight=1 + 1e-7)
+    assert severities(run(line(first)), run(line(second)), repeat) == expected
+
+
+def test_an_unreadable_file_that_follows_noisy_weights_is_undecided() -> None:
+    repeat = run(weight=1 + 1e-7, model=binary("=b"))
+    assert severities(run(model=binary("=a")), run(model=binary("=c")), repeat) == ["undecided"]
+
+
+def test_a_lack_of_memory_excuses_only_later_errors() -> None:
+    def status(*records: JournalEntry) -> str:
+        ended = Observation(records, error="ended")
+        return scenarios.judge(scenarios.JOIN, ended, Comparison(run(), run()), None).status
+
+    turned_away = JournalEntry("turned_away", text="data")
+    assert status(JournalEntry("out_of_memory"), turned_away) == "inconclusive"
+    assert status(turned_away, JournalEntry("out_of_memory")) == "failed"
+
+
+def test_a_steady_number_that_jumps_is_not_dismissed_as_a_timer() -> None:
+    baseline = run(line("score 1.000"))
+    repeat = run(line("score 1.001"))
+    assert severities(baseline, run(line("score 1.500")), repeat) == ["undecided"]

@@ -50,7 +50,8 @@ def torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """A stand-in for PyTorch, which a worker's script has imported."""
     (tmp_path / "torch.py").write_text("seeds = []\nmanual_seed = seeds.append\n")
     monkeypatch.syspath_prepend(tmp_path)
-    group, hooks = SimpleNamespace(seed=7, joined=False), []
+    group = SimpleNamespace(seed=7, joined=False, configure_framework=lambda: None)
+    hooks = []
     monkeypatch.setattr(sys, "meta_path", [setup._SetUpTorch(group), *sys.meta_path])
     optimizers = SimpleNamespace(register_optimizer_step_pre_hook=hooks.append)
     monkeypatch.setitem(sys.modules, "torch.optim.optimizer", optimizers)

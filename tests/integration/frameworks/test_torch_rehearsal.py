@@ -1,0 +1,89 @@
+"""``paramserver check`` takes the noise out of a PyTorch script, and measures what remains."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from nodes.frameworks.check import determinism
+from nodes.frameworks.check.comparison import Content
+from nodes.frameworks.check.contents import read_content
+from tests.harness.process import run
+
+torch = pytest.importorskip("torch")
+
+SCRIPT = """
+import sys
+import torch
+import paramserver.torch
+
+assert torch.are_deterministic_algorithms_enabled()
+torch.backends.cudnn.benchmark = True
+
+def jitter(grad):
+    assert not torch.backends.cudnn.benchmark
+    if sys.argv[1] == "unavoidable":
+        torch.zeros(1).put_(torch.tensor([0]), torch.ones(1))  # has no deterministic form
+    elif torch.are_deterministic_algorithms_enabled():
+        return grad
+    generator = torch.Generator()
+    generator.seed()
+    return grad * (1 + 2e-7 * torch.randn(grad.shape, generator=generator))
+
+model = torch.nn.Linear(64, 64, bias=False)
+model.weight.register_hook(jitter)
+optimizer = torch.optim.SGD(model.parameters(), 1.0, momentum=0.5)
+loader = torch.utils.data.DataLoader(torch.randn(256, 64), 32)
+average = model.weight.detach().clone()
+run = paramserver.torch.prepare(model, optimizer)
+for _ in run.epochs(4):
+    for batch in run.steps(loader):
+        optimizer.zero_grad()
+        for x in batch:
+            run.backward((model(x) - x).square().mean())
+        optimizer.step()
+        average.lerp_(model.weight.detach(), 0.05)
+if run.is_main:
+    torch.save(average, "average.pt")
+    torch.save([model.state_dict(), optimizer.state_dict()], "right.pt")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("noise", ["avoidable", "unavoidable"])
+def test_noise_does_not_hide_an_unregistered_average(noise: str, tmp_path: Path) -> None:
+    (tmp_path / "fit.py").write_text(SCRIPT)
+    done = run("paramserver", "check", "--json", "fit.py", noise, cwd=tmp_path, seconds=880)
+    assert done.returncode == 1, done.stderr
+    results = {one["name"]: one for one in json.loads(done.stdout)["scenarios"]}
+    assert results["two workers"]["status"] == "passed", done.stderr
+    assert ("bit for bit" in results["two workers"]["summary"]) == (noise == "avoidable")
+    assert "failure: average.pt has other contents" in done.stderr
+    assert "right.pt" not in done.stderr
+
+
+def test_only_a_strict_request_refuses_an_operator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    monkeypatch.setattr(torch.utils.deterministic, "fill_uninitialized_memory", True)
+    try:
+        determinism.configure_torch(is_strict=False)
+        assert not torch.backends.cudnn.benchmark
+        with pytest.warns(UserWarning, match="deterministic"):
+            torch.zeros(1).put_(torch.tensor([0]), torch.ones(1))
+        determinism.configure_torch(is_strict=True)
+        with pytest.raises(RuntimeError) as refusal:
+            torch.zeros(1).put_(torch.tensor([0]), torch.ones(1))
+        assert determinism.is_refusal(str(refusal.value))
+    finally:
+        torch.set_deterministic_debug_mode("default")
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16", "int64"])
+def test_the_tensors_of_a_saved_file_are_read(dtype: str, tmp_path: Path) -> None:
+    def saved(value: int) -> Content:
+        tensor = torch.full([9000], value, dtype=getattr(torch, dtype))
+        torch.save({"empty": tensor[:0].clone(), "average": tensor}, tmp_path / "last.pt")
+        return read_content(tmp_path / "last.pt")
+
+    assert list(saved(64).distances(saved(63)).values()) == [pytest.approx(1 / 64)]
