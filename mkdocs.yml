@@ -96,6 +96,7 @@ nav:
           - reference/task-api.md
           - reference/errors.md
       - reference/files.md
+      - reference/script-state.md
       - reference/events.md
       - reference/metrics.md
       - reference/glossary.md

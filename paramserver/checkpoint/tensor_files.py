@@ -128,9 +128,10 @@ class TensorFile:
         start, stop = self._spans[name]
         return stop - start
 
-    def read_bytes(self, name: str) -> npt.NDArray[np.uint8]:
-        """Return a tensor's bytes in a new array."""
-        return self._read(*self._spans[name])
+    def read_bytes(self, name: str, part: slice = slice(None)) -> npt.NDArray[np.uint8]:
+        """Return a tensor's bytes, or a contiguous part of them, in a new array."""
+        span = range(*self._spans[name])[part]
+        return self._read(span.start, span.stop)
 
     def pieces(self, name: str) -> Iterator[npt.NDArray[np.uint8]]:
         """Yield a tensor's bytes, a few megabytes at a time."""

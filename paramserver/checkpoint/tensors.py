@@ -13,7 +13,7 @@ import contextlib
 import json
 import math
 import mmap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from io import BufferedWriter
 from pathlib import Path
 from typing import Any
@@ -104,15 +104,15 @@ def stream_safetensors(
     path: Path,
     tensors: Mapping[str, tuple[TensorInfo, int]],
     metadata: Mapping[str, str],
-    read: Callable[[str], npt.NDArray[np.uint8]],
+    read: Callable[[str], Iterable[npt.NDArray[np.uint8]]],
 ) -> None:
-    """Atomically write a file with tensors of any type, of which only one is in memory at a time.
+    """Atomically write a file with tensors of any type, of which only a piece is in memory at a time.
 
     Args:
         path: The file.
         tensors: The type, shape and size in bytes of each tensor.
         metadata: The header's metadata.
-        read: Returns the bytes of the named tensor.
+        read: Returns the bytes of the named tensor, in pieces.
 
     Raises:
         NotReady: The file cannot be written.
@@ -121,7 +121,8 @@ def stream_safetensors(
     with open_atomic(path) as file:
         file.write(_encode_header({name: tensors[name][0] for name in sizes}, sizes, metadata))
         for name in sizes:
-            file.write(read(name).data)
+            for piece in read(name):
+                file.write(piece.data)
 
 
 def _aligned(sizes: Mapping[str, int]) -> dict[str, int]:

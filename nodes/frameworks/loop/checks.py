@@ -142,6 +142,11 @@ class LoopChecks:
             )
             variables.append(suspects.fingerprints(self._script.state) if is_first else {})
         changed = _changed(constants, self._constants()) + _changed(*attributes)
+        if (
+            changed
+        ):  # a quantized layer converts its bias in its first call, whatever the examples are
+            converted = self._script.state.frozen.converted(self._script.state.named_objects())
+            changed = [name for name in changed if name not in converted]
         first, second = repeats
         verdict = Verdict()
         if split and not second.error and not self._is_trusted(first):

@@ -29,6 +29,7 @@ from nodes.frameworks.loop.backend import ModelTensors
 from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import decode, encode
+from nodes.frameworks.state.frozen import MAX_COPIED_BYTES
 from paramserver.base import Floats
 from paramserver.config import Optimizer
 from paramserver.errors import Diverged, ParamserverError, UserError
@@ -108,6 +109,7 @@ class LocalRounds:
         self._error: BaseException | None = None
         self._work = 0, 0.0
         self._start: dict[str, Any] | None = None  # the tensors' values, while a round is open
+        self._base: dict[str, int] = {}  # the checksums of those that `_start` lacks
         self._first = self._path = self._examples = self._due = 0
         self._sums: dict[str, _Sums] = {}
         self._probe: Any = None
@@ -123,8 +125,14 @@ class LocalRounds:
         if self._start is None:
             tensors = self._context.backend.tensors()
             read = self._script.framework.to_numpy
+            self._base = self._originals(tensors)
+            sizes = (self._script.framework.layout(tensors[name][0]).size for name in self._base)
+            if sum(sizes) <= MAX_COPIED_BYTES:
+                self._base = {}
             self._start = {
-                name: np.array(read(one), order="C") for name, (one, _) in tensors.items()
+                name: np.array(read(one), order="C")
+                for name, (one, _) in tensors.items()
+                if name not in self._base
             }
             self._first = self._context.step
             self._path = 0
@@ -133,6 +141,26 @@ class LocalRounds:
             self._sums, self._probe = {}, None
         elif self._context.step == 1:  # some copies move away from the weights later
             self._refuse_copies(self._context.backend.tensors())
+
+    def _originals(self, tensors: ModelTensors) -> dict[str, int]:
+        """Return the checksums of the frozen tensors that have never changed."""
+        state = self._script.state
+        originals = state.frozen.originals(state.named_objects())
+        checksums = {name: originals.checksum(one) for name, (one, _) in tensors.items()}
+        return {name: checksum for name, checksum in checksums.items() if checksum is not None}
+
+    def _average(self, name: str, tensor: Any, weight: float) -> None:
+        """Give a frozen tensor the workers' mean value, because the round has no copy of its start."""
+        own = self._script.framework.to_numpy(tensor)
+        mean = np.empty(own.size, own.dtype)
+        start = 0
+        for piece in self._script.framework.split(own.reshape(-1)):
+            parts = self._script.exchange(f"the mean of {name}", (weight, piece)).values()
+            weights, pieces = zip(*parts, strict=True)
+            new = np.average(pieces, axis=0, weights=weights if any(weights) else None)
+            mean[start : start + len(piece)] = np.rint(new) if own.dtype.kind in "biu" else new
+            start += len(piece)
+        self._context.backend.assign(name, tensor, mean.reshape(own.shape))
 
     def _refuse_copies(self, tensors: ModelTensors) -> None:
         """Raise `UserError` if an optimizer keeps the largest parameter in its state too."""
@@ -217,14 +245,26 @@ class LocalRounds:
         self._start = None
         tensors = context.backend.tensors()
         self._refuse_copies(tensors)
-        now = {name: script.framework.to_numpy(one) for name, (one, _) in tensors.items()}
+        now = {
+            name: script.framework.to_numpy(one)
+            for name, (one, _) in tensors.items()
+            if name not in self._base
+        }
         for name, values in now.items():
             if name not in start or start[name].shape != values.shape:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
         changed = [name for name in now if not np.array_equal(now[name], start[name])]
         hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
+        originals = self._originals(tensors) if self._base else {}
+        thawed = [name for name in self._base if name in tensors and name not in originals]
         own = _Note(
-            context.step, self._path, hashes, changed, self._examples, self._sums, self._probe
+            context.step,
+            self._path,
+            hashes | self._base,
+            changed + thawed,
+            self._examples,
+            self._sums,
+            self._probe,
         )
         notes = self._meet(own)
         compare_examples(context, {name: note.compared for name, note in notes.items()})
@@ -246,6 +286,9 @@ class LocalRounds:
             notes = {name: notes[name] for name in alive}
         parts = [decode(part, script.framework) for part in total.parts if part]
         self._apply(tensors, start, names, dict(zip(summed, arrays, strict=True)), parts)
+        for name in self._base:
+            if any(name in note.changed for note in notes.values()):
+                self._average(name, tensors[name][0], weight)
         for place in self._sums:
             context.phase.loops[place].metrics = _means([n.sums[place] for n in notes.values()])
         if counted < self._due and script.main.is_main:

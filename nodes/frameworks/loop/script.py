@@ -176,6 +176,7 @@ class Script:
         that is catching up, it is the saved state.
         """
         self.state.register(objects)
+        self.check_restorable(has_stepped=False)
         if self.rehearsal is not None:
             self.rehearsal.begin_phase(self.state)
         del self.loops[1:]
@@ -200,6 +201,11 @@ class Script:
         if is_first:
             self.boundary(position, "prepare")
         return phases[position]
+
+    def check_restorable(self, *, has_stepped: bool) -> None:
+        """See `ScriptState.check_restorable`. A script whose state is never saved is not checked."""
+        if self._is_saved:
+            self.state.check_restorable(has_stepped=has_stepped)
 
     def preload(self) -> None:
         """Load the saved objects early, so that the code which runs while catching up can use them.
@@ -241,6 +247,7 @@ class Script:
         ``loop`` is the innermost loop, if its first iteration has yet to begin.
         """
         self._snapshot = Snapshot(path, self.framework)
+        self.state.frozen.require(self._snapshot.tree["frozen"])
         self.saved = self._snapshot.loop
         self.require_reachable(self.target, loop)
         progress = Counters.load(self.saved["progress"])
@@ -330,6 +337,8 @@ class Script:
             return
         if len(self.loops) > 1:
             self.loops[-1].inner_lengths[loop.position[-1]] = loop.index
+        else:  # the final state is saved after the code that follows, which therefore needs no trial
+            self._watch_gradients(in_steps=True)
         self._forget(loop.position)
         self.mark(end)
         self.seed(end)
@@ -513,10 +522,18 @@ class Script:
         """
         self._position = position
         self._place = place
+        loop = self.loops[-1]
+        in_steps = loop.source is not None and loop.index != loop.length
         if not self.is_catching_up:
+            self._watch_gradients(in_steps=in_steps)
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
         elif position == self.target and self.joining is None:
             self._arrive()
+            self._watch_gradients(in_steps=in_steps)
+
+    def _watch_gradients(self, *, in_steps: bool) -> None:
+        if self._is_saved:
+            self.state.watch_gradients(in_steps=in_steps)
 
     def _arrive(self) -> None:
         assert self._snapshot is not None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from nodes.frameworks.state.framework import NUMPY, Layout
+from nodes.frameworks.state.framework import ELEMENTS, NUMPY, Layout
 from nodes.frameworks.state.script import Snapshot, numbered
 from paramserver.checkpoint import TensorInfo, stream_safetensors
 
@@ -34,7 +34,8 @@ def export_model(state_file: Path, model_file: Path, *, has_rows: bool = False) 
 
     The models are those of the last ``prepare()``, or of earlier ones if it had none. A tensor has its
     name in the model's state dict. If there are several models, the name of the model's class comes
-    before that. Frozen parameters that have never changed are left out.
+    before that. Frozen parameters that have never changed are left out. A quantized tensor or a
+    subclass is written as its plain parts, such as ``weight.scale``.
 
     Args:
         state_file: The saved state.
@@ -66,9 +67,7 @@ def export_model(state_file: Path, model_file: Path, *, has_rows: bool = False) 
     }
     infos = {name: (_info(layout), layout.size) for name, (layout, _) in tensors.items()}
     metadata = {"format": snapshot.tree["format"]}
-    stream_safetensors(
-        model_file, infos, metadata, lambda n: snapshot.file.read_bytes(tensors[n][1])
-    )
+    stream_safetensors(model_file, infos, metadata, lambda n: snapshot.file.pieces(tensors[n][1]))
 
 
 def _find_models(node: Any) -> Iterator[tuple[int, str, _Tensors]]:
@@ -77,14 +76,22 @@ def _find_models(node: Any) -> Iterator[tuple[int, str, _Tensors]]:
         case ["sequence" | "mapping", _, _, children]:
             for child in children:
                 yield from _find_models(child)
-        case ["object", identity, ["module", label], [[_, _, [_, _, names], entries]]]:
-            found = {
-                name: (Layout(*entry[2]), entry[3])
-                for name, entry in zip(names, entries, strict=True)
-                if isinstance(entry, list) and entry[0] == "tensor" and isinstance(entry[3], str)
-            }
+        case ["object", identity, ["module", label], [entries]]:
+            found = {name[1:]: entry for name, entry in _find_tensors(entries, "")}
             if found:
                 yield identity, label, found
+
+
+def _find_tensors(mapping: Any, prefix: str) -> Iterator[tuple[str, tuple[Layout, str]]]:
+    """Yield the stored tensors in the packed state of a model, or of a tensor that has parts."""
+    _, _, (_, _, keys), entries = mapping
+    for key, entry in zip(keys, entries, strict=True):
+        name = prefix if key == ELEMENTS else f"{prefix}.{key}"
+        match entry:
+            case ["tensor", _, layout, str(stored)]:
+                yield name, (Layout(*layout), stored)
+            case ["object", _, ["tensor" | "quantized", _], [parts]]:
+                yield from _find_tensors(parts, name)
 
 
 def _info(layout: Layout) -> TensorInfo:

@@ -11,10 +11,23 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
+from paramserver.checkpoint import TensorFile
+
 Bytes = npt.NDArray[np.uint8]
 Role = Literal["model", "optimizer", "other"]
 """What an object does in training. A GradScaler and NNX's random streams are "other"."""
 LOCAL = "(local)"
+ELEMENTS = "(elements)"
+"""The key of a tensor's own elements, if `Framework.capture` takes it apart."""
+PIECE_BYTES = 8 << 20
+"""Tensors are hashed, saved and loaded in pieces of at most this size."""
+
+
+class StoredBytes(NamedTuple):
+    """The bytes of a tensor in a file, which have not been read yet."""
+
+    file: TensorFile
+    name: str
 
 
 class Layout(NamedTuple):
@@ -49,6 +62,10 @@ class Framework:
     def is_tensor(self, value: object) -> bool:
         """Return True for a dense tensor or a NumPy array of plain elements."""
         return isinstance(value, np.ndarray) and not (value.dtype.hasobject or value.dtype.names)
+
+    def is_plain_tensor(self, value: object) -> bool:
+        """Return True for a tensor that its layout and bytes describe. `capture` takes the others."""
+        return self.is_tensor(value)
 
     def layout(self, tensor: Any) -> Layout:
         """Describe a tensor without reading it."""
@@ -86,6 +103,33 @@ class Framework:
             return values.copy()
         into[...] = values
         return into
+
+    def from_file(self, stored: StoredBytes, layout: Layout, into: Any = None) -> Any:
+        """Like `from_bytes`, but a framework with mutable tensors may read one piece at a time."""
+        return self.from_bytes(stored.file.read_bytes(stored.name), layout, into)
+
+    def split(self, tensor: Any) -> Iterator[Any]:
+        """Yield slices of at most `PIECE_BYTES` that cover a tensor in row-major order."""
+        size = self.layout(tensor).size
+        if size <= PIECE_BYTES or not tensor.ndim:
+            yield tensor
+        elif rows := PIECE_BYTES * len(tensor) // size:
+            for start in range(0, len(tensor), rows):
+                yield tensor[start : start + rows]
+        else:
+            for row in range(len(tensor)):
+                yield from self.split(tensor[row, ...])
+
+    def checksum(self, tensor: Any) -> int:
+        """Return a hash of a tensor's bytes."""
+        hasher = xxhash.xxh3_64()
+        for piece in self.split(tensor):
+            hasher.update(self.to_bytes(piece).data)
+        return hasher.intdigest()
+
+    def digest(self, tensor: Any) -> int | None:
+        """Return a number that changes with a tensor's bytes, or None if `checksum` is as cheap."""
+        return None
 
     def copy(self, tensor: Any) -> Any:
         """Return a copy of a tensor. An immutable tensor may be returned as it is."""
@@ -159,8 +203,14 @@ class Framework:
         """
 
     def frozen(self, value: Any) -> Mapping[str, Any]:
-        """Return the parameters of a model that are not trained, by name."""
+        """Return the entries of a model's `capture` that training is not expected to change."""
         return {}
+
+    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> None:
+        """Learn from here on whether the script still needs the gradients that it has applied.
+
+        ``in_steps`` is False if the code that closes or opens an epoch follows, instead of a step.
+        """
 
     def get_generators(self) -> dict[str, bytes]:
         """Return the state of the framework's global generator for each kind of device in use."""

@@ -1,8 +1,8 @@
 """A script's state, which joining workers and checkpoints receive as one file.
 
-The file is in the safetensors format. Its tensor "tree" is a MessagePack document with the nodes of the
-registered objects, the variables, the random generators and the loop's position. Every tensor in those
-is stored once, as bytes, under a number. Tensors are written and read one at a time.
+The file is in the safetensors format. Its tensor "tree" is a compressed MessagePack document with the
+nodes of the registered objects, the variables, the random generators and the loop's position. Every
+tensor in those is stored once, as bytes, under a number, unless it is an original frozen tensor.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from __future__ import annotations
 import contextlib
 import sys
 import weakref
+import zlib
 from collections.abc import (
     Callable,
     Collection,
     Hashable,
     Iterable,
-    Iterator,
     Mapping,
     Sequence,
 )
@@ -27,7 +27,9 @@ import numpy as np
 import xxhash
 
 from nodes.frameworks.state.discovery import contents
-from nodes.frameworks.state.framework import Bytes, Framework, Generators
+from nodes.frameworks.state.framework import Bytes, Framework, Generators, StoredBytes
+from nodes.frameworks.state.frozen import FrozenTensors
+from nodes.frameworks.state.restorable import require_restorable
 from nodes.frameworks.state.trees import (
     CODE,
     NAMESPACES,
@@ -43,9 +45,10 @@ from paramserver.base import StoredFormat
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
-FORMAT = StoredFormat("paramserver-script-state", version=4, oldest=4)
+FORMAT = StoredFormat("paramserver-script-state", version=5, oldest=5)
 MAX_LIGHT_BYTES = 4 << 20
 """The most bytes of a model, an optimizer or a variable of each step that a light file includes."""
+MAX_TREE_BYTES = 4 << 30
 _RUN_STATE = "run.state"
 
 
@@ -66,7 +69,13 @@ class Snapshot:
         if not tag.startswith(FORMAT.name):
             raise BadCheckpoint(f"{path} is not a script's state")
         FORMAT.check(tag, path)
-        self.tree = msgpack.unpackb(self.file.read_bytes("tree").data)
+        try:
+            tree = zlib.decompressobj().decompress(
+                self.file.read_bytes("tree").data, MAX_TREE_BYTES
+            )
+            self.tree = msgpack.unpackb(tree)
+        except (ValueError, zlib.error) as error:
+            raise BadCheckpoint(f"{path} is corrupt: {error}") from None
 
     @property
     def loop(self) -> Any:
@@ -87,6 +96,7 @@ class ScriptState:
     Attributes:
         framework: Converts the tensors and objects.
         variables: ``run.state``.
+        frozen: The frozen tensors of the first ``prepare()``.
     """
 
     def __init__(self, framework: Framework) -> None:
@@ -95,7 +105,9 @@ class ScriptState:
         self._registrations = 0
         self._latest: dict[int, Any] = {}
         self._plain: dict[str, Attributes] = {}
-        self._frozen: dict[tuple[int, str], int] = {}
+        self.frozen = FrozenTensors(framework, {})
+        self._optimizers: list[Any] = []
+        self._unchecked: list[Any] = []  # see `check_restorable`
         self._initial_ids: dict[str, int] = {}  # of the variables' values, when the loop began
 
     def register(self, objects: Sequence[object]) -> None:
@@ -125,9 +137,30 @@ class ScriptState:
             key = known.get(id(value), self._registrations)
             self._latest[key] = value
             self._objects.setdefault(key, (self.framework.label(value), _reference(value)))
+        given = contents(list(self._latest.values()))
+        self._optimizers = [one for one in given if self.framework.role(one) == "optimizer"]
+        self._unchecked = given
         if is_first:
             # Only these are set up alike in every worker. Later ones may result from training.
-            self._frozen = {key: self._checksum(tensor) for key, tensor in self._frozen_tensors()}
+            self.frozen = FrozenTensors(self.framework, self.named_objects())
+
+    def check_restorable(self, *, has_stepped: bool) -> None:
+        """Raise `UserError` if an object of the latest ``prepare()`` could not be restored.
+
+        Call this at ``prepare()`` and after early steps. A model is checked only once, other objects
+        again after a step, and an optimizer until it has created its state.
+        """
+        for one in self._unchecked:
+            require_restorable(one, self.framework)
+        role = self.framework.role
+        self._unchecked = [one for one in self._unchecked if role(one) != "model"]
+        if has_stepped:
+            self._unchecked = [one for one in self._optimizers if not getattr(one, "state", True)]
+
+    def watch_gradients(self, *, in_steps: bool) -> None:
+        """Call `Framework.watch_gradients` for the optimizers of the latest ``prepare()``."""
+        for optimizer in self._optimizers:
+            self.framework.watch_gradients(optimizer, in_steps=in_steps)
 
     def _is_plain(self, value: Any) -> bool:
         return (
@@ -199,49 +232,56 @@ class ScriptState:
         objects = self._living()
         variables = self.named_variables()
         if light:
-            objects = {
-                key: (label, value)
+            large = {
+                key
                 for key, (label, value) in objects.items()
-                if not (self._is_trained(value) and self._is_large(value, label))
+                if self._is_trained(value) and self._is_large(value, label)
             }
+            if large:  # an optimizer is of no use without its model
+                large |= {key for key in objects if framework.role(objects[key][1]) == "optimizer"}
+            objects = {key: entry for key, entry in objects.items() if key not in large}
             variables = {
                 name: value
                 for name, value in variables.items()
                 if name in in_place or not self._is_large(value, name)
             }
         tensors: dict[str, Any] = {}
-        stored: dict[Hashable, str | int] = {
-            framework.address(tensor): self._frozen[key]
-            for key, tensor in self._frozen_tensors()
-            if key[0] in objects
-            and key in self._frozen
-            and self._frozen[key] == self._checksum(tensor)
-        }
+        stored: dict[Hashable, str] = {}
+        named = numbered(list(objects.values()))
+        originals = self.frozen.originals(named)
+        left_out: dict[str, int] = {}
 
-        def store(tensor: Any, _: str) -> str | int:
+        def store(tensor: Any, name: str) -> str | int:
             """Return the tensor's name in the file, or its checksum if it is left out."""
-            if (address := framework.address(tensor)) not in stored:
-                stored[address] = name = str(len(tensors))
-                tensors[name] = tensor
-            return stored[address]
+            checksum = originals.checksum(tensor, name)
+            if checksum is not None:
+                left_out[name] = checksum
+                return checksum
+            number = stored.setdefault(framework.address(tensor), str(len(tensors)))
+            tensors.setdefault(number, tensor)
+            return number
 
         packer = Packer(framework, store, identities=True)
         tree = {
             "in_place": in_place,
             "objects": [
-                [key, label, key in self._latest, packer.pack(value, label)]
-                for key, (label, value) in objects.items()
+                [key, label, key in self._latest, packer.pack(value, name)]
+                for name, (key, (label, value)) in zip(named, objects.items(), strict=True)
             ],
             "variables": self._pack(packer, variables),
+            "frozen": left_out,
             "generators": encode(Generators(framework).get(), framework),
             "loop": encode(loop, framework),
             "format": framework.format,
         }
-        tensors["tree"] = np.frombuffer(msgpack.packb(tree), np.uint8)
+        tensors["tree"] = np.frombuffer(zlib.compress(msgpack.packb(tree), 1), np.uint8)
         sizes = {name: framework.layout(tensor).size for name, tensor in tensors.items()}
         infos = {name: (TensorInfo("U8", (size,)), size) for name, size in sizes.items()}
         stream_safetensors(
-            path, infos, {"format": FORMAT.tag}, lambda name: framework.to_bytes(tensors[name])
+            path,
+            infos,
+            {"format": FORMAT.tag},
+            lambda name: map(framework.to_bytes, framework.split(tensors[name])),
         )
 
     def _is_trained(self, value: Any) -> bool:
@@ -266,7 +306,7 @@ class ScriptState:
         """
 
         tree, living = snapshot.tree, self._living()
-        unpacker = self._unpacker(snapshot)
+        unpacker = self._unpacker(snapshot, final=final)
         unpacker.is_final = final
         saved = {key: label for key, label, latest, _ in tree["objects"] if latest}
         own = {key: living[key][0] for key in self._latest}
@@ -309,16 +349,15 @@ class ScriptState:
                     unpacker, name, node, in_place=name in snapshot.tree["in_place"]
                 )
 
-    def _unpacker(self, snapshot: Snapshot, protected: Collection[Hashable] = ()) -> Unpacker:
-        def fetch(stored: str | int, into: Any, name: str) -> Bytes | None:
-            if isinstance(stored, str):
-                return snapshot.file.read_bytes(stored)
-            if into is None or self._checksum(into) != stored:
-                raise UserError(
-                    f"the frozen parameter {name} differs from the run's: every worker must load or "
-                    "create the same values"
-                )
-            return None
+    def _unpacker(
+        self, snapshot: Snapshot, protected: Collection[Hashable] = (), *, final: bool = True
+    ) -> Unpacker:
+        def fetch(stored: str | int, into: Any, name: str) -> Bytes | StoredBytes | None:
+            if isinstance(stored, int):
+                return self.frozen.fetch(stored, into, name, final=final)
+            if not final:
+                self.frozen.keep_copy(into)
+            return StoredBytes(snapshot.file, stored)
 
         return Unpacker(self.framework, fetch, self.registered(), protected)
 
@@ -359,7 +398,20 @@ class ScriptState:
 
         The keys are names such as "ResNet.layer1.weight". A tensor appears once, under its first name.
         """
-        return {name: self._checksum(value) for name, value in self._leaves().items()}
+        originals = self.frozen.originals(self.named_objects())
+        return {
+            name: originals.checksum(value, name) or self._checksum(value)
+            for name, value in self._leaves().items()
+        }
+
+    def originals(self, checksums: Mapping[str, int]) -> set[str]:
+        """Return the keys of the result of `checksums` that belong to original frozen tensors."""
+        initial = self.frozen.initial(self.named_objects())
+        return {
+            name
+            for name, value in self._leaves().items()
+            if name in checksums and initial.checksum(value, name) == checksums[name]
+        }
 
     def variable_checksums(self, owners: Collection[object] | None = None) -> dict[str, int | None]:
         """Return a hash of each of the `named_variables`."""
@@ -383,8 +435,8 @@ class ScriptState:
 
         Args:
             values: What to send, by name, from `named_objects` or `named_variables`.
-            only: The names of the tensors to include, as in `checksums`, or None for all. The other
-                workers keep their own values of the rest.
+            only: The names of the tensors to include, as in `checksums`, or None for all but the
+                original frozen ones. The other workers keep their own values of the rest.
         """
         framework, wanted = self.framework, None
         if only is not None:
@@ -392,8 +444,13 @@ class ScriptState:
             wanted = {framework.address(one) for one in leaves if framework.is_tensor(one)}
         tensors: list[Any] = []
         indices: dict[Hashable, int] = {}
+        objects = {name: one for name, one in self.named_objects().items() if name in values}
+        originals = self.frozen.originals(objects if only is None else {})
 
-        def store(tensor: Any, _: str) -> int | None:
+        def store(tensor: Any, name: str) -> int | list[int] | None:
+            checksum = originals.checksum(tensor, name)
+            if checksum is not None:
+                return [checksum]
             address = framework.address(tensor)
             if address not in indices and (wanted is None or address in wanted):
                 indices[address] = len(tensors)
@@ -417,7 +474,8 @@ class ScriptState:
         """Serialize the small values of the state, for a worker that later catches up to this point.
 
         Variables are taken, the smallest first, as long as their tensors fit in ``max_bytes`` together.
-        With ``with_objects``, so are the registered objects other than optimizers.
+        With ``with_objects``, so are the registered objects other than optimizers. Frozen tensors count
+        although they are left out, so that the states of a large model do not have its adapter twice.
 
         Returns:
             The result of `pack_values`, and the names that were left out.
@@ -445,7 +503,9 @@ class ScriptState:
         """
         entries, tensors = msgpack.unpackb(packed)
 
-        def fetch(index: int | None, *_: object) -> Bytes | None:
+        def fetch(index: int | list[int] | None, into: Any, name: str) -> Bytes | None:
+            if isinstance(index, list):
+                return self.frozen.fetch(index[0], into, name, final=False)
             return None if index is None else np.frombuffer(bytearray(tensors[index]), np.uint8)
 
         objects, names = self.named_objects(), {name for name, _, _ in entries}
@@ -491,25 +551,20 @@ class ScriptState:
         for label, root in self.named_objects().items():
             for name, value in Packer(framework, lambda *_: None).leaves(root, label):
                 key = framework.address(value) if framework.is_tensor(value) else name
-                if key not in seen:
+                # An optimizer may share a table among its parameters, or copy it when it is loaded.
+                if key not in seen or name.startswith(f"{label}.state."):
                     seen.add(key)
                     found[name] = value
         return found
 
     def _checksum(self, value: Any) -> int:
-        framework = self.framework
-        content = framework.to_bytes(value).data if framework.is_tensor(value) else repr(value)
-        return xxhash.xxh3_64_intdigest(content.encode() if isinstance(content, str) else content)
+        if self.framework.is_tensor(value):
+            return self.framework.checksum(value)
+        return xxhash.xxh3_64_intdigest(repr(value).encode())
 
     def _living(self) -> dict[int, tuple[str, Any]]:
         found = {key: (label, get()) for key, (label, get) in self._objects.items()}
         return {key: entry for key, entry in found.items() if entry[1] is not None}
-
-    def _frozen_tensors(self) -> Iterator[tuple[tuple[int, str], Any]]:
-        for key, (_, value) in self._living().items():
-            for index, model in enumerate(contents([value])):
-                for name, tensor in self.framework.frozen(model).items():
-                    yield (key, f"{index}.{name}"), tensor
 
 
 def _split_name(name: str) -> tuple[str, str]:

@@ -26,7 +26,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
-from nodes.frameworks.state.framework import LOCAL, Bytes, Framework, Layout
+from nodes.frameworks.state.framework import LOCAL, Bytes, Framework, Layout, StoredBytes
 from nodes.frameworks.state.paths import copy_location
 from paramserver.errors import UserError
 
@@ -79,7 +79,8 @@ def _is_record(cls: type) -> bool:
     return cls in NAMESPACES or dataclasses.is_dataclass(cls) or (simple and cls is not object)
 
 
-def _name(definition: Any) -> str:
+def name_of(definition: Any) -> str:
+    """Return the name under which a class or function is saved."""
     name = getattr(definition, "__qualname__", "")
     return (
         name
@@ -88,8 +89,8 @@ def _name(definition: Any) -> str:
     )
 
 
-def _find(name: str) -> Any:
-    """Return the class or function that `_name` named if it is imported, or else None."""
+def find_definition(name: str) -> Any:
+    """Return the class or function that `name_of` named if it is imported, or else None."""
     module, _, path = name.partition(":")
     found: Any = sys.modules.get(module)
     for part in path.split("."):
@@ -128,7 +129,7 @@ class Packer:
 
     def leaves(self, tree: Any, name: str) -> Iterator[tuple[str, Any]]:
         """Yield the name and value of each tensor and scalar in a tree, except under `LOCAL`."""
-        plain = type(tree) in _SCALARS or self._framework.is_tensor(tree)
+        plain = type(tree) in _SCALARS or self._framework.is_plain_tensor(tree)
         if plain or isinstance(tree, np.generic):
             yield name, copy_location.strip(tree) if type(tree) is str else tree
             return
@@ -142,7 +143,7 @@ class Packer:
         if type(value) in _SCALARS and (type(value) is not int or abs(value) < 1 << 63):
             return value
         key: Hashable = id(value)
-        if self._framework.is_tensor(value):
+        if self._framework.is_plain_tensor(value):
             key, kind = self._framework.address(value), "tensor"
             detail, children = list(self._framework.layout(value)), self._store(value, name)
         else:
@@ -165,14 +166,14 @@ class Packer:
         if cls is np.ndarray and value.dtype == object:
             return "objects", value.shape, [(f".{i}", part) for i, part in enumerate(value.flat)]
         if isinstance(value, enum.Enum):
-            return "enum", _name(cls), [("", value.value)]
+            return "enum", name_of(cls), [("", value.value)]
         if captured := self._framework.capture(value):
             return "object", [captured[0], self._framework.label(value)], [("", captured[1])]
         if isinstance(value, CODE):
-            return "code", _name(value), []
+            return "code", name_of(value), []
         if isinstance(value, _SEQUENCES):
             items = sorted(value, key=repr) if isinstance(value, set | frozenset) else value
-            detail = [_name(cls), getattr(value, "maxlen", None)]
+            detail = [name_of(cls), getattr(value, "maxlen", None)]
             return "sequence", detail, [(f".{i}", part) for i, part in enumerate(items)]
         if isinstance(value, dict | collections.UserDict):
             factory = value.default_factory if type(value) is collections.defaultdict else None
@@ -181,7 +182,11 @@ class Packer:
             kind, factory, entries = "record", None, _attributes(value)
         else:
             raise UserError(f"{name} is a {cls.__name__}, which has no state_dict()")
-        detail = [_name(cls), self._pack(factory, name), [self._pack(key, name) for key in entries]]
+        detail = [
+            name_of(cls),
+            self._pack(factory, name),
+            [self._pack(key, name) for key in entries],
+        ]
         return kind, detail, [(f".{key}", part) for key, part in entries.items()]
 
 
@@ -218,7 +223,7 @@ class Unpacker:
     def __init__(
         self,
         framework: Framework,
-        fetch: Callable[[Any, Any, str], Bytes | None] = _inline,
+        fetch: Callable[[Any, Any, str], Bytes | StoredBytes | None] = _inline,
         templates: Sequence[object] = (),
         protected: Collection[Hashable] = (),
     ) -> None:
@@ -250,7 +255,9 @@ class Unpacker:
             self._overwrite,
             self._overwrite if overwrite is None else overwrite,
         )
-        if not self._overwrite and kind == "tensor":
+        if not self._overwrite and (
+            kind == "tensor" or (kind == "object" and detail[0] == "tensor")
+        ):
             into = None
         elif not self._overwrite and isinstance(into, (*_SEQUENCES, dict)) and into:
             into = copy.copy(into)
@@ -280,6 +287,8 @@ class Unpacker:
         ):
             into = None
         data = self._fetch(stored, into, name)
+        if isinstance(data, StoredBytes):
+            return self._framework.from_file(data, layout, into)
         return into if data is None else self._framework.from_bytes(data, layout, into)
 
     def _unpack_value(self, detail: Any, children: Any, into: Any, name: str) -> Any:
@@ -299,9 +308,11 @@ class Unpacker:
         return cls(self.unpack(children[0], None, name))
 
     def _unpack_code(self, detail: Any, children: Any, into: Any, name: str) -> Any:
-        if callable(into) and _name(into) == detail:
+        if callable(into) and name_of(into) == detail:
             return into
-        if (found := _find(detail)) is None or not (detail in _KNOWN or is_user_defined(found)):
+        if (found := find_definition(detail)) is None or not (
+            detail in _KNOWN or is_user_defined(found)
+        ):
             raise _missing(name, detail)
         # As after `self.loss = self.second_loss`, the saved name may be that of another method.
         method = getattr(getattr(into, "__self__", None), detail.rpartition(".")[2], None)
@@ -349,8 +360,8 @@ class Unpacker:
         return {key: self.unpack(node, old.get(key), f"{name}.{key}") for key, node in pairs}
 
     def _unpack_mapping(self, detail: Any, children: Any, into: Any, name: str) -> Any:
-        if _name(type(into)) != detail[0] or not isinstance(into, dict):
-            cls = _KNOWN[detail[0]] if detail[0] in _KNOWN else _find(detail[0])
+        if name_of(type(into)) != detail[0] or not isinstance(into, dict):
+            cls = _KNOWN[detail[0]] if detail[0] in _KNOWN else find_definition(detail[0])
             into = cls.__new__(cls) if isinstance(cls, type) and issubclass(cls, dict) else {}
         if detail[1] is not None:
             into.default_factory = self.unpack(detail[1], into.default_factory, name)
@@ -376,7 +387,7 @@ def _class(
     saved: str, into: Any, name: str, allowed: Callable[[type], bool], default: type | None = None
 ) -> Any:
     """Return the class with a saved name. A class in a function is known only through ``into``."""
-    cls = type(into) if _name(type(into)) == saved else _find(saved)
+    cls = type(into) if name_of(type(into)) == saved else find_definition(saved)
     if isinstance(cls, type) and allowed(cls):
         return cls
     if default is None:

@@ -207,7 +207,7 @@ def fingerprint(
         nonlocal max_bytes
         if (max_bytes := max_bytes - framework.layout(tensor).size) < 0:
             raise OverflowError(name)
-        return xxhash.xxh3_64_intdigest(framework.to_bytes(tensor).data)
+        return framework.checksum(tensor)
 
     # The script's own code runs in here, such as a state_dict(), and may raise anything.
     with contextlib.suppress(Exception):

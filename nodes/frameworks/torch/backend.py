@@ -17,6 +17,7 @@ from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
+from nodes.frameworks.state.trees import Packer
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
@@ -262,7 +263,15 @@ class TorchBackend(Backend):
             is_trained = parameter in optimized if groups else parameter.requires_grad
             if name in tensors:
                 name += f" ({number})"
-            tensors[name] = parameter, "trained" if is_trained else "averaged"
+            if TORCH.is_tensor(parameter):
+                tensors[name] = parameter, "trained" if is_trained else "averaged"
+            elif parameter.requires_grad:
+                raise UserError(
+                    f"DiLoCo cannot train {name}, a {type(parameter).__name__}: freeze it"
+                )
+            else:
+                parts = Packer(TORCH, lambda *_: None).leaves(parameter, name)
+                tensors |= {key: (part, "buffer") for key, part in parts}
         for prefix, module in self._modules.items():
             for name, buffer in module.named_buffers(recurse=False):
                 is_cache = not internals.is_persistent(module, name)

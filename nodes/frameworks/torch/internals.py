@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch.utils import _python_dispatch
+from torch.utils import _python_dispatch, _pytree
 
 # Modules
 
@@ -145,3 +145,73 @@ def stop_loader_processes(iterator: Any) -> None:
     """End the processes of a ``DataLoader``'s iterator, if it has any."""
     with contextlib.suppress(AttributeError):
         iterator._shutdown_workers()
+
+
+# Tensor subclasses
+
+ZEROING = frozenset({"zero_", "_foreach_zero_"})
+"""The functions with which ``zero_grad(set_to_none=False)`` clears gradients."""
+WITHOUT_VALUES = frozenset(
+    {
+        "shape",
+        "size",
+        "dim",
+        "ndim",
+        "numel",
+        "stride",
+        "storage_offset",
+        "dtype",
+        "device",
+        "layout",
+    }
+    | {"grad", "grad_fn", "requires_grad", "requires_grad_", "untyped_storage", "__set__"}
+    | {"_version", "_base", "_is_view", "_has_compatible_shallow_copy_type"}
+    | {name for name in dir(torch.Tensor) if name.startswith("is_") and name != "is_nonzero"}
+)
+"""What ``zero_grad``, ``Module.to`` and the compiler ask a gradient, without using its values."""
+
+
+def leaves_of(arguments: Any) -> list[Any]:
+    """Return the values in the nested arguments of one of PyTorch's functions."""
+    return list(_pytree.tree_leaves(arguments))
+
+
+def call_plainly(function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function without the ``__torch_function__`` of any subclass."""
+    with torch._C.DisableTorchFunctionSubclass():
+        return function(*args, **kwargs)
+
+
+def plain_view(tensor: Any) -> Any:
+    """Return a plain, detached tensor with the memory of a subclass that is no wrapper."""
+    return call_plainly(torch.Tensor.detach, tensor)
+
+
+def has_own_dispatch(cls: Any) -> bool:
+    """Return True if a tensor's class implements PyTorch's operators itself."""
+    return cls.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+
+
+def has_elements(tensor: Any) -> bool:
+    """Return False for a wrapper subclass, which has no memory of its own."""
+    return bool(
+        call_plainly(torch.Tensor.data_ptr, tensor) > tensor.storage_offset() * tensor.itemsize
+    )
+
+
+def new_wrapper(cls: Any, shape: Any, strides: Any, dtype: Any, device: Any) -> Any:
+    """Return an instance of a wrapper subclass without any attributes."""
+    return torch.Tensor._make_wrapper_subclass(cls, shape, strides, dtype=dtype, device=device)
+
+
+def empty_quantized(
+    scale: Any, zero_point: Any, axis: int | None, shape: Any, dtype: Any, device: Any
+) -> Any:
+    """Return an uninitialized quantized tensor, with one scale, or with one along each ``axis``."""
+    if axis is None:
+        return torch._empty_affine_quantized(
+            shape, scale=scale.item(), zero_point=zero_point.item(), dtype=dtype, device=device
+        )
+    return torch._empty_per_channel_affine_quantized(
+        shape, scales=scale, zero_points=zero_point, axis=axis, dtype=dtype, device=device
+    )

@@ -4,19 +4,42 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 
 import torch
 
+from nodes.frameworks.state.framework import ELEMENTS, LOCAL
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.row_sources import StoredRows
 from nodes.frameworks.torch.state import TORCH
 from paramserver.checkpoint import MappedRows, TensorFile, row_tensors
 from paramserver.errors import BadCheckpoint
 
+_FLOAT8 = {"F8_E4M3": torch.float8_e4m3fn, "F8_E5M2": torch.float8_e5m2}
+
 
 def _read(file: TensorFile, name: str) -> torch.Tensor:
+    dtype, shape = file.tensors[name]
+    if dtype in _FLOAT8:
+        return torch.from_numpy(file.read_bytes(name)).view(_FLOAT8[dtype]).view(shape)
     tensor = torch.from_numpy(file.read(name))
-    return tensor.bfloat16() if file.tensors[name].dtype == "BF16" else tensor
+    return tensor.bfloat16() if dtype == "BF16" else tensor
+
+
+def _assemble(own: Any, name: str, stored: dict[str, Any]) -> Any:
+    """Take the parts of a tensor like ``own`` out of ``stored``, and return that tensor, or None."""
+    captured = None
+    if isinstance(own, torch.Tensor) and not (own.is_sparse or TORCH.is_plain_tensor(own)):
+        captured = TORCH.capture(own)
+    if captured is None:
+        return stored.pop(name, None)
+    kind, tree = captured
+    parts = {}
+    for key in tree.keys() - {LOCAL}:
+        part = _assemble(tree[key], name if key == ELEMENTS else f"{name}.{key}", stored)
+        if part is not None:
+            parts[key] = part.to(tree[key].device)
+    return TORCH.restore(kind, tree | parts, own) if parts else None
 
 
 def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str]:
@@ -58,14 +81,16 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
         if name not in modules or modules[name].embedding_dim != rows.dim:
             raise BadCheckpoint(f"{path}: the model has no embedding {name} of width {rows.dim}")
     dense = dense or {name: name for name in stored}
-    if unknown := set(dense) - expected.keys():
+    unknown = {name: _read(file, key) for name, key in dense.items()}
+    assembled = {name: _assemble(own, name, unknown) for name, own in expected.items()}
+    state = {name: tensor for name, tensor in assembled.items() if tensor is not None}
+    if unknown:
         raise BadCheckpoint(f"{path} has the tensor {min(unknown)}, which the model lacks")
     for name, parameter in model.named_parameters():
-        if parameter.requires_grad and parameter.numel() and name not in dense:
+        if parameter.requires_grad and parameter.numel() and name not in state:
             raise BadCheckpoint(
                 f"{path} lacks {name}: if it was frozen in training, freeze it first"
             )
-    state = {name: _read(file, key) for name, key in dense.items()}
     try:
         missing = model.load_state_dict(state, strict=False).missing_keys
     except (RuntimeError, TypeError) as error:

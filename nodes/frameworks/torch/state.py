@@ -12,17 +12,19 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from nodes.frameworks.state import Framework, Layout, is_generator
-from nodes.frameworks.state.framework import LOCAL, Bytes, Role
+from nodes.frameworks.state import Framework, Layout, contents, is_generator
+from nodes.frameworks.state.framework import LOCAL, PIECE_BYTES, Bytes, Role, StoredBytes
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES, fingerprint
-from nodes.frameworks.torch import internals
+from nodes.frameworks.torch import internals, spent_gradients, tensors
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.row_sources import RunRows
 
 MAX_ENTRIES = 1000
 """A module's list or dict with more entries is taken for set-up, such as a vocabulary."""
+MAX_SAVED_CONSTANT_BYTES = 16 << 10
+"""A buffer up to this size is always saved, so that the workers need not create it alike."""
 _NUMBERS = (bool, int, float, type(None))
 
 
@@ -55,7 +57,11 @@ def _parameters(optimizer: Any) -> dict[int, Any]:
 def _gradients(parameters: Mapping[Any, Any]) -> dict[str, Any]:
     return {
         "requires_grad": {name: p.requires_grad for name, p in parameters.items()},
-        "grad": {name: p.grad for name, p in parameters.items() if p.grad is not None},
+        "grad": {
+            name: spent_gradients.capture_gradient(p.grad)
+            for name, p in parameters.items()
+            if p.grad is not None
+        },
     }
 
 
@@ -63,7 +69,16 @@ def _restore_gradients(parameters: Mapping[Any, Any], tree: Any) -> None:
     for name, parameter in parameters.items():
         parameter.requires_grad_(tree["requires_grad"][name])
         grad = tree["grad"].get(name)
-        parameter.grad = None if grad is None else _like(parameter, grad.to(parameter.device))
+        if isinstance(grad, torch.Tensor):
+            grad = _like(parameter, grad.to(parameter.device))
+        spent_gradients.restore_gradient(parameter, grad)
+
+
+def _follow_conversion(parameter: Any, saved: Any) -> None:
+    """Give a frozen parameter its saved type. A quantized layer converts its bias in its first call."""
+    is_frozen = not (parameter.requires_grad or saved.requires_grad)
+    if is_frozen and saved.dtype != parameter.dtype and saved.shape == parameter.shape:
+        parameter.data = saved.to(parameter.device)
 
 
 def _like(parameter: Any, tensor: Any) -> Any:
@@ -73,6 +88,8 @@ def _like(parameter: Any, tensor: Any) -> Any:
     different formats, they would silently pair the wrong elements.
     """
     if tensor.is_sparse or tensor.shape != parameter.shape or parameter.is_contiguous():
+        return tensor
+    if tensors.is_wrapper(tensor) or tensor.stride() == parameter.stride():
         return tensor
     return torch.empty_like(parameter, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
 
@@ -88,8 +105,11 @@ class _Torch(Framework):
         tensor: Any = value
         special = tensor.is_quantized or tensor.is_meta or tensor.is_nested
         return tensor.layout == torch.strided and not (
-            special or torch.nn.parameter.is_lazy(tensor)
+            special or torch.nn.parameter.is_lazy(tensor) or tensors.is_wrapper(tensor)
         )
+
+    def is_plain_tensor(self, value: object) -> bool:
+        return self.is_tensor(value) and not tensors.has_parts(value)
 
     def layout(self, tensor: Any) -> Layout:
         if not isinstance(tensor, torch.Tensor):
@@ -112,8 +132,7 @@ class _Torch(Framework):
     def to_bytes(self, tensor: Any) -> Bytes:
         if not isinstance(tensor, torch.Tensor):
             return super().to_bytes(tensor)
-        dense = tensor.detach().resolve_conj().resolve_neg().contiguous().cpu()
-        return np.asarray(dense.as_strided([dense.numel()], [1]).view(torch.uint8).numpy())
+        return np.asarray(tensors.bytes_of(tensor).cpu().numpy())
 
     def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
         if layout.device == "numpy":
@@ -126,6 +145,27 @@ class _Torch(Framework):
             return values.to(device, copy=True).requires_grad_(layout.trainable)
         into.detach().copy_(values)
         return into
+
+    def from_file(self, stored: StoredBytes, layout: Layout, into: Any = None) -> Any:
+        if layout.device == "numpy" or layout.size <= PIECE_BYTES:
+            return super().from_file(stored, layout, into)
+        if into is None:
+            empty = self.from_bytes(np.empty(0, np.uint8), layout._replace(shape=[0]))
+            into = empty.new_empty(layout.shape, requires_grad=layout.trainable)
+        elif into.is_inference() or 0 in into.stride():
+            into = into.new_empty(layout.shape, requires_grad=layout.trainable)
+        start = 0
+        for piece in self.split(into.detach()):
+            data = stored.file.read_bytes(stored.name, slice(start, start + piece.nbytes))
+            piece.copy_(torch.frombuffer(data, dtype=piece.dtype).view(piece.shape))
+            start += piece.nbytes
+        return into
+
+    def digest(self, tensor: Any) -> int | None:
+        if getattr(tensor, "is_cpu", True):
+            return None
+        sums = torch.cat([tensors.sums_of(piece) for piece in self.split(tensor.detach())])
+        return self.checksum(sums)
 
     def copy(self, tensor: Any) -> Any:
         if not isinstance(tensor, torch.Tensor):
@@ -155,6 +195,10 @@ class _Torch(Framework):
         return list(value.parameters())
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
+        if tensors.has_parts(value):
+            return "tensor", tensors.capture_subclass(value, _is_data)
+        if isinstance(value, torch.Tensor) and value.is_quantized:
+            return "quantized", tensors.capture_quantized(value)
         if isinstance(value, torch.nn.Module):
             with RunRows.hidden():
                 return "module", _capture_module(value)
@@ -163,6 +207,7 @@ class _Torch(Framework):
             parameters = _parameters(value)
             # A scheduler warns if it finds that the optimizer has never stepped.
             local = {**_gradients(parameters), "stepped": internals.has_stepped(value)}
+            local["reuses_gradients"] = spent_gradients.history_of(value).is_reused
             own = {"parameters": parameters, LOCAL: local}
             return "optimizer", {**value.state_dict(), **own}
         if isinstance(value, torch.amp.GradScaler):  # which only some workers may have enabled
@@ -187,6 +232,10 @@ class _Torch(Framework):
             return into or torch.device(_device(tree))
         if kind == "torch.Size":
             return torch.Size(tree)
+        if kind == "tensor":
+            return tensors.restore_subclass(tree, into)
+        if kind == "quantized":
+            return tensors.restore_quantized(tree)
         if kind == "module" and into is not None:
             with RunRows.hidden():
                 _restore_module(into, tree)
@@ -212,13 +261,11 @@ class _Torch(Framework):
     def frozen(self, value: Any) -> Mapping[str, Any]:
         if not isinstance(value, torch.nn.Module):
             return {}
-        frozen = {
-            plain_name(name): p for name, p in value.named_parameters() if not p.requires_grad
-        }
         with RunRows.hidden():
-            for name, module in row_modules(value).items():
-                frozen |= {f"{name}.{key}": one for key, one in module.source.tensors().items()}
-        return frozen
+            return {plain_name(name): entry for name, entry in _frozen_entries(value).items()}
+
+    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> None:
+        spent_gradients.watch_gradients(optimizer, in_steps=in_steps)
 
     def get_generators(self) -> dict[str, bytes]:
         states = {"cpu": torch.get_rng_state()}
@@ -245,7 +292,7 @@ def _is_data(value: Any, depth: int = 0) -> bool:
         return (
             depth < 3 and len(value) <= MAX_ENTRIES and all(_is_data(p, depth + 1) for p in parts)
         )
-    if TORCH.is_tensor(value):
+    if TORCH.is_tensor(value) or tensors.has_parts(value):
         return getattr(value, "grad_fn", None) is None and value.nbytes <= MAX_ATTRIBUTE_BYTES
     if type(value) is str:
         return not os.path.isabs(value)
@@ -270,6 +317,34 @@ def attributes_of(module: Any) -> dict[str, Any]:
         if type(value) in (bool, int, float) or (not is_private and _is_data(value)):
             found[key] = value
     return found | {"training": module.training, "(class)": _signature(module)}
+
+
+def _frozen_entries(model: Any) -> dict[str, Any]:
+    """Return a model's frozen parameters and rows, and the constants that belong to such a base."""
+    parameters = dict(model.named_parameters(remove_duplicate=False))
+    buffers = dict(model.named_buffers(remove_duplicate=False))
+    state = model.state_dict(keep_vars=True)
+    frozen = {name: one for name, one in model.named_parameters() if not one.requires_grad}
+    owners = {*frozen, *(name.rpartition(".")[0] for name in frozen)}
+    for name, entry in state.items():
+        # Quantized layers add entries such as "SCB", "weight.absmax" and "weight.quant_state.nf4".
+        if name not in parameters and name not in buffers:
+            parent = name.rpartition(".")[0]
+            is_packed = any(getattr(one, "is_quantized", False) for one in contents([entry]))
+            if is_packed or parent in owners or parent.rpartition(".")[0] in frozen:
+                frozen[name] = entry
+    for name, buffer in buffers.items() if frozen else ():
+        if (
+            torch.nn.parameter.is_lazy(buffer)
+            or buffer.numel() * buffer.itemsize <= MAX_SAVED_CONSTANT_BYTES
+        ):
+            continue
+        # A cache of floats, such as a table of sines, has other last bits on another device.
+        if name in state or not (buffer.is_floating_point() or buffer.is_complex()):
+            frozen[name] = buffer
+    for name, module in row_modules(model).items():
+        frozen |= {f"{name}.{key}": one for key, one in module.source.tensors().items()}
+    return frozen
 
 
 def _capture_module(module: Any) -> dict[str, Any]:
@@ -328,6 +403,7 @@ def _restore_module(module: Any, tree: Any) -> None:
     parameters = {plain_name(name): p for name, p in module.named_parameters()}
     for name, parameter in parameters.items():
         saved = state.get(name, parameter)
+        _follow_conversion(parameter, saved)
         if saved.dtype != parameter.dtype:  # load_state_dict would convert it silently
             raise TypeError(f"{name} is {parameter.dtype} here, but {saved.dtype} there")
     # A script may replace a buffer by one of another shape, clear it, or fill one that was None.
@@ -356,10 +432,12 @@ def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     local, saved = state.pop(LOCAL), state.pop("parameters")
     optimizer.load_state_dict(state)
     internals.set_stepped(optimizer, stepped=local["stepped"])
+    spent_gradients.history_of(optimizer).is_reused |= local["reuses_gradients"]
     for index, parameter in parameters.items():
         if saved[index].shape != parameter.shape:
             raise ValueError(f"parameter {index} has the shape {list(saved[index].shape)} there")
-        if saved[index].data_ptr() != parameter.data_ptr():  # it has been loaded in place
+        _follow_conversion(parameter, saved[index])
+        if saved[index] is not parameter and saved[index].data_ptr() != parameter.data_ptr():
             raise ValueError(
                 f"parameter {index} is another tensor there, as if a layer was replaced"
             )

@@ -1,0 +1,159 @@
+"""Recognizes the frozen tensors that every worker has created itself, so that no state includes them.
+
+A frozen tensor is *original* while it has the values that it had at the first ``prepare``. A state
+has only its checksum. PyTorch does not record a write through ``.data``, so a tensor is read each time
+before it is left out. An accelerator does that in its own memory; see `Framework.digest`.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import UserDict, deque
+from collections.abc import Hashable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from nodes.frameworks.state.framework import Bytes, Framework
+from nodes.frameworks.state.trees import Packer
+from paramserver.errors import UserError
+
+MAX_COPIED_BYTES = 32 << 20
+"""A worker keeps copies of at most so many bytes of original tensors."""
+
+
+class _Initial(NamedTuple):
+    """What is known about a tensor as it was at the first ``prepare``."""
+
+    dtype: str
+    checksum: int
+    digest: int | None
+
+
+class FrozenTensors:
+    """The frozen tensors of the models in ``objects``, which the first ``prepare`` has got by name."""
+
+    def __init__(self, framework: Framework, objects: Mapping[str, Any]) -> None:
+        self._framework = framework
+        self._initial = weakref.WeakKeyDictionary[Any, dict[str, _Initial]]()
+        self._checksums: set[int] = set()
+        self._addresses: set[Hashable] = set()
+        self._copies: dict[int, Bytes] = {}
+        for _, model, key, tensor in self._find(objects):
+            checksum = framework.checksum(tensor)
+            initial = _Initial(framework.layout(tensor).dtype, checksum, framework.digest(tensor))
+            self._initial.setdefault(model, {})[key] = initial
+            self._checksums.add(checksum)
+            self._addresses.add(framework.address(tensor))
+
+    def _find(self, values: Mapping[Any, Any]) -> Iterator[tuple[str, Any, str, Any]]:
+        """Yield each frozen tensor after its model's name, its model, and the rest of its own name."""
+        framework = self._framework
+        for name, value in values.items():
+            if isinstance(value, dict | UserDict):
+                yield from self._find({f"{name}.{key}": one for key, one in value.items()})
+            elif isinstance(value, list | tuple | deque):
+                yield from self._find({name: dict(enumerate(value))})
+            else:
+                for key, leaf in Packer(framework, lambda *_: None).leaves(
+                    framework.frozen(value), ""
+                ):
+                    if framework.is_tensor(leaf):
+                        yield name, value, key, leaf
+
+    def _known(self, objects: Mapping[str, Any]) -> Iterator[tuple[str, Any, _Initial]]:
+        """Yield the name, value and record of each tensor that was frozen at first, and still is."""
+        if self._initial:
+            for name, model, key, tensor in self._find(objects):
+                if key in self._initial.get(model, ()):
+                    yield name + key, tensor, self._initial[model][key]
+
+    def initial(self, objects: Mapping[str, Any]) -> OriginalTensors:
+        """Like `originals`, but assume that no frozen tensor has changed, and so read none."""
+        found = OriginalTensors(self._framework)
+        for name, tensor, initial in self._known(objects):
+            found.add(name, tensor, initial.checksum)
+        return found
+
+    def converted(self, objects: Mapping[str, Any]) -> set[str]:
+        """Return the names of the frozen tensors that have been converted to another type."""
+        return {
+            name
+            for name, tensor, initial in self._known(objects)
+            if self._framework.layout(tensor).dtype != initial.dtype
+        }
+
+    def originals(self, objects: Mapping[str, Any]) -> OriginalTensors:
+        """Read the frozen tensors of the named ``objects``, and return those that are original."""
+        found = OriginalTensors(self._framework)
+        for name, tensor, initial in self._known(objects):
+            digest = self._framework.digest(tensor)
+            if digest is None or initial.digest is None:
+                is_original = self._framework.checksum(tensor) == initial.checksum
+            else:
+                is_original = digest == initial.digest
+            if is_original:
+                found.add(name, tensor, initial.checksum)
+        return found
+
+    def keep_copy(self, tensor: Any) -> None:
+        """Copy a tensor if it is original, before a worker that catches up overwrites it.
+
+        That worker goes back in time. For example, an epoch unfreezes a layer, so the saved state has
+        the trained layer. The mark at the start of that epoch then asks for the original again.
+        """
+        framework = self._framework
+        if tensor is None or framework.address(tensor) not in self._addresses:
+            return
+        if sum(map(len, self._copies.values())) + framework.layout(tensor).size <= MAX_COPIED_BYTES:
+            checksum = framework.checksum(tensor)
+            if checksum in self._checksums:
+                self._copies[checksum] = framework.to_bytes(tensor).copy()
+
+    def fetch(self, checksum: int, into: Any, name: str, *, final: bool) -> Bytes | None:
+        """Return the bytes of a tensor that a state has left out, or None if ``into`` has them.
+
+        Only the ``final`` load reads the tensor. It raises `UserError` if this worker lacks the values.
+        """
+        if checksum in self._copies:
+            return self._copies[checksum]
+        if into is None or (final and self._framework.checksum(into) != checksum):
+            raise _differs(name)
+        return None
+
+    def require(self, checksums: Mapping[str, int]) -> None:
+        """Raise `UserError` unless this worker has created the tensors that a state has left out."""
+        for name, checksum in checksums.items():
+            if checksum not in self._checksums:
+                raise _differs(name)
+
+
+class OriginalTensors:
+    """The checksums of the tensors that are original at one moment.
+
+    A tensor is found by its address, because an optimizer or a variable may refer to it too. It is also
+    found by its name, because a quantized layer creates some tensors anew for each state dict.
+    """
+
+    def __init__(self, framework: Framework) -> None:
+        self._framework = framework
+        self._checksums: dict[Hashable, int] = {}
+        self._tensors: list[Any] = []  # which keeps their addresses from being reused
+
+    def add(self, name: str, tensor: Any, checksum: int) -> None:
+        """Record that a tensor is original."""
+        self._checksums[name] = checksum
+        self._checksums[self._framework.address(tensor)] = checksum
+        self._tensors.append(tensor)
+
+    def checksum(self, value: Any, name: str = "") -> int | None:
+        """Return the checksum of an original tensor, or None for any other value."""
+        if not self._checksums or not self._framework.is_tensor(value):
+            return None
+        return self._checksums.get(self._framework.address(value), self._checksums.get(name))
+
+
+def _differs(name: str) -> UserError:
+    return UserError(
+        f"the frozen parameter {name} differs from the run's: every worker and every resume must load "
+        "the same base model in the same type. Unlike devices may quantize it differently, so quantize "
+        "it once, save it, and load that copy everywhere"
+    )

@@ -1,0 +1,95 @@
+"""Finds out at the start of a run whether another process could restore the registered objects."""
+
+from __future__ import annotations
+
+import copy
+from collections import deque
+from typing import Any
+
+from nodes.frameworks.memory import find_memory_error
+from nodes.frameworks.state.framework import Framework, Generators
+from nodes.frameworks.state.trees import Packer, Unpacker, is_user_defined
+from paramserver.errors import UserError
+
+MAX_LOADED_BYTES = 32 << 20
+"""An object with more state is not loaded on trial, because its ``load_state_dict`` may copy it."""
+
+
+class _SharingUnpacker(Unpacker):
+    """Rebuilds a node that holds the tensors themselves, so that none is copied."""
+
+    def _unpack_tensor(self, detail: Any, stored: Any, into: Any, name: str) -> Any:
+        return stored
+
+
+def require_restorable(value: Any, framework: Framework) -> None:
+    """Raise `UserError` if an object cannot be saved, or cannot load what it has saved."""
+    name = framework.label(value)
+    role = framework.role(value)
+    if not hasattr(type(value), "load_state_dict") or not (role or is_user_defined(type(value))):
+        return
+    sizes = {}
+
+    def store(tensor: Any, _: str) -> Any:
+        sizes[framework.address(tensor)] = framework.layout(tensor).size
+        return tensor
+
+    try:
+        with Generators(framework).seeded(0):
+            packer = Packer(framework, store)
+            unpacker = _SharingUnpacker(framework)
+            state = value.state_dict()
+            packer.pack(state, name)
+            if role == "optimizer":  # a joining worker has none of this state, and must create it
+                unpacker.unpack(packer.pack(state.get("state"), name), None, f"{name}.state")
+            stand_in = _stand_in(value, {})
+            if stand_in is not value and (
+                role == "model" or sum(sizes.values()) <= MAX_LOADED_BYTES
+            ):
+                captured = framework.capture(stand_in)
+                assert captured is not None
+                framework.restore(*captured, stand_in)
+    except Exception as error:  # the script's own code runs in here
+        if find_memory_error(error):
+            raise
+        reason = " ".join(str(error).split())[:500]
+        raise UserError(
+            f"the state of {name} could not be restored after a failure ({type(error).__name__}: "
+            f"{reason}): state_dict() must return tensors and plain values, which load_state_dict() "
+            "accepts"
+        ) from error
+
+
+def _stand_in(value: Any, copies: dict[int, Any]) -> Any:
+    """Copy the containers and the loadable objects in a value, and share the rest, such as tensors.
+
+    A load into the result leaves the script's own objects alone, and writes each tensor onto itself.
+    """
+    cls = type(value)
+    if id(value) in copies:
+        return copies[id(value)]
+    if cls.__module__ in ("builtins", "collections") and isinstance(
+        value, dict | list | set | deque
+    ):
+        new: Any = copy.copy(value)
+        entries = new
+    elif hasattr(cls, "load_state_dict") and hasattr(value, "__dict__") and _is_plain_class(cls):
+        new = object.__new__(cls)
+        entries = vars(new)
+        entries.update(vars(value))
+    else:
+        return value
+    copies[id(value)] = new
+    if isinstance(entries, dict):
+        for key, entry in entries.items():
+            entries[key] = _stand_in(entry, copies)
+    elif isinstance(entries, list):
+        entries[:] = [_stand_in(entry, copies) for entry in entries]
+    return new
+
+
+def _is_plain_class(cls: Any) -> bool:
+    """Return True if an instance is no more than its attributes, and closes none when it is freed."""
+    return cls.__new__ is object.__new__ and not (
+        hasattr(cls, "__del__") or getattr(cls, "__slots__", ())
+    )
