@@ -13,6 +13,7 @@ protocol for that is in `paramserver.training.replica`.
 - `project` sends the user's files to the workers, and returns what the main worker writes.
 - `check` rehearses failures in short runs, for `paramserver check`.
 - `memory` recognizes that a script has run out of memory, and keeps the sizes that fit.
+- `versions` warns of a version of a library that has not been tested.
 - `description` defines what a worker tells the driver about the script.
 - `task` turns a description into a run specification.
 - `settings` has the settings of `paramserver run`, and `command` finds the script's file or module.

@@ -26,7 +26,6 @@ from typing import Any
 
 import torch
 from torch.utils._device import _device_constructors
-from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from nodes.frameworks.torch import gradients
@@ -37,7 +36,8 @@ aten = torch.ops.aten
 _CPU = torch.device("cpu")
 _CPU_KERNEL = torch.DispatchKeySet(torch.DispatchKey.CPU)
 _TAKE_CPU_INDICES = (aten.index, aten.index_put_, aten._index_put_impl_)
-_generator = torch.Generator()
+_generators = [torch.Generator(), torch.Generator()]
+_current = [0]  # the stack of current devices
 
 # Memory
 
@@ -198,21 +198,37 @@ def _to_copy(tensor: Any, non_blocking: bool = False, **options: Any) -> Any:
 
 
 @contextlib.contextmanager
-def _own_random_numbers() -> Iterator[None]:
+def _own_random_numbers(device: Any) -> Iterator[None]:
+    generator = _generators[device.index or 0]
     saved = torch.get_rng_state()
-    torch.set_rng_state(_generator.get_state())
+    torch.set_rng_state(generator.get_state())
     try:
         yield
     finally:
-        _generator.set_state(torch.get_rng_state())
+        generator.set_state(torch.get_rng_state())
         torch.set_rng_state(saved)
+
+
+def _map(function: Any, tree: Any) -> Any:
+    """Apply a function to each leaf. PyTorch's ``tree_map`` would take most of an operator's time."""
+    if isinstance(tree, (list, tuple)):
+        return type(tree)([_map(function, one) for one in tree])
+    if isinstance(tree, dict):
+        return {key: _map(function, one) for key, one in tree.items()}
+    return function(tree)
+
+
+def _tensors(tree: Any) -> list[Any]:
+    leaves: list[Any] = []
+    _map(leaves.append, tree)
+    return [one for one in leaves if isinstance(one, torch.Tensor)]
 
 
 def _compute(operator: Any, *args: Any, **options: Any) -> Any:
     """Run an operator's CPU kernel on the memory of its arguments."""
     if operator.is_view or operator.overloadpacket is aten.set_:
         return operator.redispatch(_CPU_KERNEL, *args, **options)
-    tensors = [one for one in tree_leaves((args, options)) if torch.is_tensor(one)]
+    tensors = _tensors((args, options))
     devices = {one.device for one in tensors if one.dim() or not one.is_cpu}
     if operator.overloadpacket in _TAKE_CPU_INDICES and not args[0].is_cpu:
         devices.discard(_CPU)
@@ -221,11 +237,11 @@ def _compute(operator: Any, *args: Any, **options: Any) -> Any:
     if len(devices) > 1:
         raise RuntimeError(f"{operator} got tensors on two devices: {sorted(map(str, devices))}")
     device = options.get("device") or devices.pop()
-    host_args, host_options = tree_map(_on_host, (args, options))
-    hosts = filter(torch.is_tensor, tree_leaves((host_args, host_options)))
+    host_args, host_options = _map(_on_host, (args, options))
+    hosts = _tensors((host_args, host_options))
     originals = dict(zip(map(id, hosts), tensors, strict=True))
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
-    with _own_random_numbers() if is_random else contextlib.nullcontext():
+    with _own_random_numbers(device) if is_random else contextlib.nullcontext():
         result = operator(*host_args, **host_options)
 
     def on_device(value: Any) -> Any:
@@ -236,11 +252,16 @@ def _compute(operator: Any, *args: Any, **options: Any) -> Any:
             return _alias(value, device)
         return original if original.shape == value.shape else _adopt(original, value)
 
-    return tree_map(on_device, result)
+    return _map(on_device, result)
 
 
-def _seed(seed: int) -> None:
-    _generator.manual_seed(seed ^ 0x5151)
+@contextlib.contextmanager
+def _select(device: Any) -> Iterator[None]:
+    _current.append(device.index or 0)
+    try:
+        yield
+    finally:
+        _current.pop()
 
 
 _setup_privateuseone_for_python_backend(
@@ -253,12 +274,12 @@ _setup_privateuseone_for_python_backend(
         device_count=lambda: 2,
         get_device_name=lambda *_: "a simulated GPU",
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
-        device=contextlib.nullcontext,
+        device=_select,
         synchronize=_stream.synchronize,
-        manual_seed=_seed,
-        manual_seed_all=_seed,
-        get_rng_state=lambda *_: _generator.get_state(),
-        set_rng_state=lambda state, *_: _generator.set_state(state),
+        manual_seed=lambda seed: _generators[_current[-1]].manual_seed(seed ^ 0x5151),
+        manual_seed_all=lambda seed: [one.manual_seed(seed ^ 0x5151) for one in _generators],
+        get_rng_state=lambda *_: _generators[_current[-1]].get_state(),
+        set_rng_state=lambda state, *_: _generators[_current[-1]].set_state(state),
     ),
 )
 _fallback = torch.library.Library("_", "IMPL")

@@ -18,7 +18,7 @@ import accelerate
 from accelerate.utils import parse_flag_from_env, send_to_device
 
 from nodes.frameworks.adapters import files
-from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
+from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding
 from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop import AdapterOptions, Batch
 from nodes.frameworks.loop.run import IsMain, Iterations
@@ -26,6 +26,7 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.torch.run import TorchRun
 from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.versions import warn_if_untested
 from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
 

@@ -60,7 +60,7 @@ class _Record(NamedTuple):
     is_invalid: bool
     needs_repeats: bool
     tree: Any
-    output: Any
+    output: bytes
 
 
 class Batch:
@@ -146,7 +146,7 @@ class Batch:
         """
         context = self._context
         self._metrics = None
-        context.begin_microbatches(self._step)
+        context.begin_microbatches(self._step, place)
         yield from context.backend.rehearse((place, context.passes), self._body.probes())
         yield from compare_if_due(self._body, self._examples, place)
         history = context.phase.loops.setdefault(place, LoopHistory())
@@ -185,7 +185,7 @@ class Batch:
         finally:
             gradients.close()
             self._to_repeat.clear()
-        self.outputs = [record.output for record in records]
+        self.outputs = [context.outputs.decode(record.output) for record in records]
         loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
         if math.isnan(loss) and any(math.isfinite(record.means) for record in counted):
             checks.warn_once({"nan": _PARTLY_NAN.format(self._step)})
@@ -335,7 +335,8 @@ class Batch:
                         part, unit=self.size * history.unit, expected_calls=expected_calls
                     )
                     tree = yield from self._body.execute(self.load(part), done, sums, gradients)
-                    records.append(_record(done, tree))
+                    output = encode(done.output, framework, "the value of run.output()")
+                    records.append(_record(done, tree, output))
                     if done.needs_repeats:
                         self._to_repeat.append(part)
                 notes.append(encode(records, framework))
@@ -384,7 +385,7 @@ class _OnDevice:
         self._collective.finish(parts, examples)
 
 
-def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
+def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
     metrics = {
         name: (float(to_scalar(mean)), checked_weight(terms))
         for name, (mean, terms) in done.metrics.items()
@@ -393,7 +394,7 @@ def _record(done: Microbatch, tree: Any) -> tuple[Any, ...]:
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     losses = float(done.means), float(done.sums)
-    return (weight, *losses, metrics, done.calls, is_invalid, done.needs_repeats, tree, done.output)
+    return (weight, *losses, metrics, done.calls, is_invalid, done.needs_repeats, tree, output)
 
 
 def _is_finite(total: Total) -> bool:

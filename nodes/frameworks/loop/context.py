@@ -14,6 +14,7 @@ from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.loop.splitting import StepSplitter
 from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.state import Placement
 from paramserver.errors import Diverged, UserError
 
 
@@ -35,6 +36,8 @@ class StepContext:
         passes: The number of such loops that have ended in this step.
         microbatch: The microbatch that the script is computing, if any.
         logged: The metrics of this step, or until it has any, those since the last step.
+        outputs: The devices of this worker's outputs in the current loop over microbatches. Those of
+            probes and earlier steps count too, because a worker may get no microbatch.
     """
 
     script: Script
@@ -47,6 +50,8 @@ class StepContext:
     passes: int = field(default=0, init=False)
     microbatch: Microbatch | None = field(default=None, init=False)
     logged: LoggedMetrics = field(default_factory=LoggedMetrics, init=False)
+    outputs: Placement = field(init=False)
+    _placements: dict[str, Placement] = field(default_factory=dict, init=False)
     _summary: StepSummary | None = field(default=None, init=False)
 
     @property
@@ -99,12 +104,13 @@ class StepContext:
 
     # A loop over microbatches
 
-    def begin_microbatches(self, step: int) -> None:
-        """Begin a loop over the microbatches of a batch that was drawn for ``step``."""
+    def begin_microbatches(self, step: int, place: str) -> None:
+        """Begin the loop ``place`` over the microbatches of a batch that was drawn for ``step``."""
         self.require_whole_step("a loop over a batch")
         if not self.in_step or step != self.step:
             raise UserError("iterate over a batch during its own step, not afterward or in advance")
         self.in_microbatches = True
+        self.outputs = self._placements.setdefault(place, Placement(self.script.framework))
 
     def end_microbatches(
         self, size: int, means: Mapping[str, float], weights: Mapping[str, float]

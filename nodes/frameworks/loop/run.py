@@ -31,7 +31,7 @@ from nodes.frameworks.loop.script import Script, script_of
 from nodes.frameworks.loop.splitting import StepSplitter
 from nodes.frameworks.loop.sums import add_metrics, means_of
 from nodes.frameworks.state import (
-    decode,
+    Placement,
     encode,
 )
 from paramserver.base import to_scalar
@@ -182,6 +182,7 @@ class Run:
     def output(self, value: Any) -> None:
         """Set a microbatch's entry in `Batch.outputs`: a small result, such as its predictions."""
         self._context.require_microbatch("run.output()").output = value
+        self._context.outputs.observe(value)
 
     # The script's loops
 
@@ -241,7 +242,7 @@ class Run:
 
         Args:
             value: Anything that `state` can hold, such as a flag, a metric or a state dict. The other
-                workers' values are ignored.
+                workers' values only show on which devices they expect its tensors.
 
         Raises:
             UserError: The value cannot be saved, or this is the loop over a batch.
@@ -293,6 +294,16 @@ class Run:
         def predict(index: int, count: int) -> list[Part]:
             return [part(index, count)] if index % limit in script.group.share(limit) else []
 
+        placement = Placement(script.framework)
+
+        def compute(index: int) -> bytes:
+            whole = part(len(outputs) + index, batches[index].count)
+            loaded = batches[index].load(whole)
+            with script.generators.seeded(whole.seed + 1):
+                output = function(loaded)
+            placement.observe(output)
+            return encode(output, script.framework)
+
         with script.generators.seeded(
             self._context.phase.derive_seed("evaluate", "data", self.step)
         ):
@@ -305,14 +316,12 @@ class Run:
                 label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
                 collective = script.group.begin(label, len(batches), ())
                 while not isinstance(work := collective.next(), Total):
-                    results = []
-                    for index in range(work.start, work.stop):
-                        whole = part(len(outputs) + index, batches[index].count)
-                        loaded = batches[index].load(whole)
-                        with script.generators.seeded(whole.seed + 1):
-                            results.append(encode(function(loaded), script.framework))
-                    collective.finish(results, 0)
-                outputs += [decode(result, script.framework) for result in work.parts]
+                    collective.finish([compute(i) for i in range(work.start, work.stop)], 0)
+                results = [placement.decode(one) for one in work.parts]
+                if placement.has_guessed and not outputs:
+                    compute(0)  # a worker without a batch has yet to see its devices
+                    results = [placement.decode(one) for one in work.parts]
+                outputs += results
         return outputs
 
     def _epochs(self, values: Sequence[int]) -> Iterator[int]:

@@ -41,6 +41,7 @@ from nodes.frameworks.loop.workers import NEWCOMER, Workers
 from nodes.frameworks.state import (
     Framework,
     Generators,
+    Placement,
     ScriptState,
     Snapshot,
     decode,
@@ -457,7 +458,9 @@ class Script:
         elif with_files:
             self.share_files("run.broadcast()")
         self.seed(position)
-        return decode(marks[position], self.framework)
+        placement = Placement(self.framework)
+        placement.observe(value)
+        return placement.decode(marks[position])
 
     def barrier(self) -> None:
         """Implement ``run.barrier``: wait for all workers, and take the main worker's variables.

@@ -10,6 +10,7 @@ This package imports no framework, and does not decide when the state is saved.
 - `variables` has ``run.state``, and finds the attributes of a plain object that are state.
 - `suspects` hashes the variables that are not registered, so that a warning can name them.
 - `trees` converts nested Python values to plain data and back.
+- `placement` chooses the device for the tensors of a worker that has no accelerator.
 - `paths` keeps absolute paths in those values valid in another working copy.
 - `framework` defines what a framework must provide, and has the global random generators.
 """
@@ -25,6 +26,7 @@ from nodes.frameworks.state.framework import (
     is_generator,
 )
 from nodes.frameworks.state.paths import copy_location
+from nodes.frameworks.state.placement import Placement
 from nodes.frameworks.state.script import ScriptState, Snapshot
 from nodes.frameworks.state.trees import decode, encode
 from nodes.frameworks.state.variables import Attributes, Variables
@@ -35,6 +37,7 @@ __all__ = [
     "Framework",
     "Generators",
     "Layout",
+    "Placement",
     "ScriptState",
     "Seeds",
     "Snapshot",

@@ -19,6 +19,14 @@ Role = Literal["model", "optimizer", "other"]
 LOCAL = "(local)"
 ELEMENTS = "(elements)"
 """The key of a tensor's own elements, if `Framework.capture` takes it apart."""
+RANDOM_STATE = "random state on "
+"""Precedes a kind of device in the key of a generator's state. Other kinds lack that key."""
+ACCELERATOR = "accelerator"
+"""The `Layout.device` of a tensor on the accelerator on which its worker trains."""
+HOST = "host"
+"""That of a tensor which such a worker keeps on its CPU."""
+CPU = "cpu"
+"""That of a tensor in a worker that trains on its CPU. It stands for either; see `Placement`."""
 PIECE_BYTES = 8 << 20
 """Tensors are hashed, saved and loaded in pieces of at most this size."""
 
@@ -36,7 +44,7 @@ class Layout(NamedTuple):
     Attributes:
         dtype: The type's name, as NumPy, PyTorch and JAX spell it: "float32", "bfloat16".
         shape: The shape.
-        device: The kind of device, such as "cuda". It is "numpy" for a NumPy array.
+        device: `ACCELERATOR`, `HOST`, `CPU`, a further device's name, or "numpy" for a NumPy array.
         size: The size in bytes.
         trainable: Whether it accumulates gradients.
     """
@@ -72,6 +80,14 @@ class Framework:
         dtype = tensor.dtype
         name = dtype.str if dtype.kind in "SU" or not dtype.isnative else dtype.name
         return Layout(name, list(tensor.shape), "numpy", tensor.nbytes)
+
+    def uses_accelerator(self) -> bool:
+        """Return True if this worker trains on a device whose tensors must not meet the CPU's."""
+        return False
+
+    def is_device_name(self, value: object) -> bool:
+        """Return True for a string that names a device, such as "cuda:1"."""
+        return False
 
     def address(self, tensor: Any) -> Hashable:
         """Return a key for a tensor's memory, to recognize one tensor that appears under two names.
@@ -138,7 +154,7 @@ class Framework:
     def alias(self, tensor: Any, layout: Layout) -> Any:
         """Return a tensor that shares the memory of ``tensor``, for state that had two views of it.
 
-        ``layout`` says whether the result is trainable.
+        ``layout`` says whether the result is trainable. On another device, the result is a copy.
         """
         return tensor
 

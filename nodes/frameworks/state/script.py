@@ -29,6 +29,7 @@ import xxhash
 from nodes.frameworks.state.discovery import contents
 from nodes.frameworks.state.framework import Bytes, Framework, Generators, StoredBytes
 from nodes.frameworks.state.frozen import FrozenTensors
+from nodes.frameworks.state.placement import Placement
 from nodes.frameworks.state.restorable import require_restorable
 from nodes.frameworks.state.trees import (
     CODE,
@@ -103,6 +104,7 @@ class ScriptState:
         self.framework, self.variables = framework, Variables(framework)
         self._objects: dict[int, tuple[str, Callable[[], Any]]] = {}
         self._registrations = 0
+        self._placement = Placement(framework)
         self._latest: dict[int, Any] = {}
         self._plain: dict[str, Attributes] = {}
         self.frozen = FrozenTensors(framework, {})
@@ -318,6 +320,7 @@ class ScriptState:
         tolerate = contextlib.suppress(*[] if final else [UserError])
         for key, label, _, node in tree["objects"]:
             if key in living:
+                self._placement.observe(living[key][1], label)
                 with tolerate:
                     unpacker.unpack(node, living[key][1], label)
         if final:
@@ -359,7 +362,7 @@ class ScriptState:
                 self.frozen.keep_copy(into)
             return StoredBytes(snapshot.file, stored)
 
-        return Unpacker(self.framework, fetch, self.registered(), protected)
+        return Unpacker(self.framework, fetch, self.registered(), protected, self._placement.place)
 
     def _pack(self, packer: Packer, values: Mapping[str, Any]) -> list[Any]:
         """Return the name and node of each value, and False if the script has rebound the name."""
@@ -372,6 +375,7 @@ class ScriptState:
         label, key = _split_name(name)
         if (namespace := self._namespaces().get(label)) is None:
             raise UserError(f"the run's saved state has {name}, but prepare() got no {label} here")
+        self._placement.observe(namespace.get(key), name)
         namespace[key] = unpacker.unpack(node, namespace.get(key), name, overwrite=in_place)
         if label in self._plain:
             self._plain[label].include(key)
@@ -511,10 +515,13 @@ class ScriptState:
         objects, names = self.named_objects(), {name for name, _, _ in entries}
         # Here a variable may still be another name for a model's tensor, as after `state_dict()`.
         protected = self.tensor_addresses() if names.isdisjoint(objects) else ()
-        unpacker = Unpacker(self.framework, fetch, self.registered(), protected)
+        unpacker = Unpacker(
+            self.framework, fetch, self.registered(), protected, self._placement.place
+        )
         for name, node, in_place in entries:
             try:
                 if name in objects:
+                    self._placement.observe(objects[name], name)
                     unpacker.unpack(node, objects[name], name)
                 else:
                     self._load_variable(unpacker, name, node, in_place=in_place)

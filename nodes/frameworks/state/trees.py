@@ -26,7 +26,16 @@ from typing import Any
 import msgpack
 import numpy as np
 
-from nodes.frameworks.state.framework import LOCAL, Bytes, Framework, Layout, StoredBytes
+from nodes.frameworks.state.framework import (
+    ACCELERATOR,
+    CPU,
+    HOST,
+    LOCAL,
+    Bytes,
+    Framework,
+    Layout,
+    StoredBytes,
+)
 from nodes.frameworks.state.paths import copy_location
 from paramserver.errors import UserError
 
@@ -105,6 +114,7 @@ class Packer:
         framework: Converts the tensors and objects.
         store: Receives each tensor with its name, and returns the plain data that stands for it.
         identities: Whether to record which values are the same object.
+        devices: Whether to record if a tensor is on the accelerator.
         limit: The most elements that all containers together may have. More raise `OverflowError`.
     """
 
@@ -114,9 +124,11 @@ class Packer:
         store: Callable[[Any, str], Any],
         *,
         identities: bool = False,
+        devices: bool = True,
         limit: int = sys.maxsize,
     ) -> None:
         self._left = limit
+        self._devices = devices
         self._framework, self._store, self._identities = framework, store, identities
         self._seen: dict[Hashable, tuple[int, object]] = {}  # keeps each address from being reused
 
@@ -145,7 +157,11 @@ class Packer:
         key: Hashable = id(value)
         if self._framework.is_plain_tensor(value):
             key, kind = self._framework.address(value), "tensor"
-            detail, children = list(self._framework.layout(value)), self._store(value, name)
+            layout = self._framework.layout(value)
+            if not self._devices and layout.device in (ACCELERATOR, HOST):
+                layout = layout._replace(device=CPU)
+            detail = list(layout)
+            children = self._store(value, name)
         else:
             kind, detail, parts = self._split(value, name)
             children = [self._pack(part, f"{name}{suffix}") for suffix, part in parts]
@@ -215,6 +231,7 @@ class Unpacker:
             packer has stored the bytes themselves.
         templates: Objects that may be copied if an object of their class is missing.
         protected: The addresses of tensors that must not be overwritten.
+        place: Chooses the device of a new tensor; see `Placement.place`.
 
     Attributes:
         is_final: False if the script may yet add parts to the objects; see `Framework.extend`.
@@ -226,7 +243,9 @@ class Unpacker:
         fetch: Callable[[Any, Any, str], Bytes | StoredBytes | None] = _inline,
         templates: Sequence[object] = (),
         protected: Collection[Hashable] = (),
+        place: Callable[[Layout, str, Any], Layout] = lambda layout, *_: layout,
     ) -> None:
+        self._place = place
         self._framework, self._fetch, self._templates = framework, fetch, templates
         self._done: dict[int, Any] = {}
         self._taken = set(protected)
@@ -243,12 +262,16 @@ class Unpacker:
         """
         if type(node) is str:
             copy_location.warn_if_bypassed(node)
+            if self._framework.is_device_name(into) and self._framework.is_device_name(node):
+                return into  # as in `self.device = "cuda"`, which is each worker's own
         if not isinstance(node, list):
             return node
         kind, identity, detail, children = node
         if identity in self._done:
             done = self._done[identity]
-            return self._framework.alias(done, Layout(*detail)) if kind == "tensor" else done
+            if kind != "tensor":
+                return done
+            return self._framework.alias(done, self._place(Layout(*detail), name, done))
         if self._key(into) in self._taken:
             into = None
         outer, self._overwrite = (
@@ -278,7 +301,7 @@ class Unpacker:
         return [self.unpack(node, old[i], f"{name}.{i}") for i, node in enumerate(nodes)]
 
     def _unpack_tensor(self, detail: Any, stored: Any, into: Any, name: str) -> Any:
-        layout = Layout(*detail)
+        layout = self._place(Layout(*detail), name, None)
         own = self._framework.layout(into) if self._framework.is_tensor(into) else None
         if (
             not own
@@ -417,6 +440,6 @@ def encode(tree: Any, framework: Framework, name: str = "the value") -> bytes:
 def decode(data: bytes, framework: Framework, into: Any = None) -> Any:
     """Return the tree that `encode` serialized, reusing the matching parts of ``into``.
 
-    A new tensor is on the same kind of device as the original, or on the CPU if there is none.
+    A new tensor is on the CPU if the original was. Use `Placement.decode` for a script's own values.
     """
     return Unpacker(framework).unpack(msgpack.unpackb(data), into, "the value")

@@ -211,6 +211,6 @@ def fingerprint(
 
     # The script's own code runs in here, such as a state_dict(), and may raise anything.
     with contextlib.suppress(Exception):
-        node = Packer(framework, store, limit=max_elements).pack(value, "")
+        node = Packer(framework, store, devices=False, limit=max_elements).pack(value, "")
         return xxhash.xxh3_64_intdigest(msgpack.packb(node)) >> 1
     return None

@@ -8,6 +8,7 @@ The part that does not depend on the framework is in `nodes.frameworks.loop`.
 - `buffer_watch` notices the changes to one buffer, and tells a cache from a counter.
 - `loading` loads this worker's microbatches with the settings of the script's ``DataLoader``.
 - `state` converts tensors, modules and optimizers for the state file.
+- `devices` translates between the workers' devices, and has their random generators.
 - `embedding` has the modules whose rows are on the shards. `row_sources` and `sparse_tables` supply
   those rows and collect their gradients.
 - `model_file` loads a trained model from its file.

@@ -18,7 +18,7 @@ from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.state.trees import Packer
-from nodes.frameworks.torch import internals
+from nodes.frameworks.torch import devices, internals
 from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
@@ -26,6 +26,7 @@ from nodes.frameworks.torch.noise import rounding_of, without_noise
 from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH, attributes_of
+from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
 from paramserver_kernels.operating_system import apple_chip
 
@@ -41,6 +42,7 @@ class TorchBackend(Backend):
     """The `Backend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
 
     def __init__(self, objects: Sequence[Any], microbatches: int | None, row_slices: int) -> None:
+        warn_if_untested("torch", torch.__version__)
         self._objects, self._helpers = discover(objects, TORCH)
         given = contents(self._objects)
         # The unregistered tensors that get a gradient, each with some of its values.
@@ -60,7 +62,9 @@ class TorchBackend(Backend):
             if hasattr(module, "support_avx512bf16_for_cpu"):
                 module.support_avx512bf16_for_cpu = False
         trainable = [parameter for parameter in self._names if parameter.requires_grad]
-        device = next(iter(trainable or self._names)).device
+        self._first_parameter = next(iter(trainable or self._names))
+        devices.follow_model(self._device)
+        device = self._device()
         # This sets up a scaler's state, also in a worker without a loss.
         for scaler in self._scalers.enabled:
             scaler.scale(torch.zeros((), device=device))
@@ -86,6 +90,9 @@ class TorchBackend(Backend):
     def parameters(self) -> Collection[Any]:
         """All registered parameters, frozen or not."""
         return self._names.keys()
+
+    def _device(self) -> Any:
+        return self._first_parameter.device
 
     def _find_tensors(self) -> None:
         """Name the modules and parameters of the objects. The script may change them between passes."""

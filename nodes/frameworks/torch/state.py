@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 from collections.abc import Hashable, Iterable, Mapping
@@ -13,10 +12,19 @@ import numpy.typing as npt
 import torch
 
 from nodes.frameworks.state import Framework, Layout, contents, is_generator
-from nodes.frameworks.state.framework import LOCAL, PIECE_BYTES, Bytes, Role, StoredBytes
+from nodes.frameworks.state.framework import (
+    ACCELERATOR,
+    CPU,
+    HOST,
+    LOCAL,
+    PIECE_BYTES,
+    Bytes,
+    Role,
+    StoredBytes,
+)
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES, fingerprint
-from nodes.frameworks.torch import internals, spent_gradients, tensors
+from nodes.frameworks.torch import devices, internals, spent_gradients, tensors
 from nodes.frameworks.torch.embedding import row_modules
 from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.row_sources import RunRows
@@ -26,28 +34,6 @@ MAX_ENTRIES = 1000
 MAX_SAVED_CONSTANT_BYTES = 16 << 10
 """A buffer up to this size is always saved, so that the workers need not create it alike."""
 _NUMBERS = (bool, int, float, type(None))
-
-
-@functools.cache
-def _accelerator() -> str | None:
-    if not torch.accelerator.is_available():
-        return None
-    return str(torch.accelerator.current_accelerator().type)
-
-
-def _device(kind: str) -> str:
-    """Return the kind of device on which this worker keeps what another one had on ``kind``."""
-    return "cpu" if kind == "cpu" else _accelerator() or "cpu"
-
-
-def _device_generator() -> Any:
-    """Return the accelerator's module, such as ``torch.cuda``, if the script uses the accelerator."""
-    if not (kind := _accelerator()):
-        return None
-    module = torch.get_device_module(kind)
-    if hasattr(module, "is_initialized") and not module.is_initialized():
-        return None
-    return module
 
 
 def _parameters(optimizer: Any) -> dict[int, Any]:
@@ -116,7 +102,15 @@ class _Torch(Framework):
             return super().layout(tensor)
         dtype = str(tensor.dtype).removeprefix("torch.")
         trainable = tensor.requires_grad and tensor.is_leaf
-        return Layout(dtype, list(tensor.shape), tensor.device.type, tensor.nbytes, trainable)
+        return Layout(
+            dtype, list(tensor.shape), devices.describe(tensor.device), tensor.nbytes, trainable
+        )
+
+    def uses_accelerator(self) -> bool:
+        return bool(devices.model_device().type != "cpu")
+
+    def is_device_name(self, value: object) -> bool:
+        return type(value) is str and devices.is_name(value)
 
     def address(self, tensor: Any) -> Hashable:
         if not isinstance(tensor, torch.Tensor):
@@ -141,7 +135,9 @@ class _Torch(Framework):
         values = torch.frombuffer(data, dtype=dtype) if data.size else torch.empty(0, dtype=dtype)
         values = values.reshape(layout.shape)
         if into is None or into.is_inference() or 0 in into.stride():
-            device = _device(layout.device) if into is None else into.device
+            device = devices.find(layout.device) if into is None else into.device
+            if device.type == "mps" and dtype == torch.float64:  # which that device lacks
+                device = "cpu"
             return values.to(device, copy=True).requires_grad_(layout.trainable)
         into.detach().copy_(values)
         return into
@@ -176,7 +172,14 @@ class _Torch(Framework):
 
     def alias(self, tensor: Any, layout: Layout) -> Any:
         detach = getattr(tensor, "requires_grad", False) and not layout.trainable
-        return tensor.detach() if detach else tensor
+        tensor = tensor.detach() if detach else tensor
+        if (
+            layout.device in (ACCELERATOR, HOST)
+            and self.uses_accelerator()
+            and not layout.trainable
+        ):
+            return tensor.to(devices.find(layout.device))
+        return tensor
 
     def label(self, value: Any) -> str:
         return super().label(internals.uncompiled(value))
@@ -209,27 +212,31 @@ class _Torch(Framework):
             local = {**_gradients(parameters), "stepped": internals.has_stepped(value)}
             local["reuses_gradients"] = spent_gradients.history_of(value).is_reused
             own = {"parameters": parameters, LOCAL: local}
-            return "optimizer", {**value.state_dict(), **own}
+            return "optimizer", {**devices.without_kernel_flags(value.state_dict()), **own}
         if isinstance(value, torch.amp.GradScaler):  # which only some workers may have enabled
             return "object", {LOCAL: value.state_dict()}
         if isinstance(value, torch.Generator):
-            return "torch.Generator", (value.device.type, value.get_state())
+            return "torch.Generator", devices.capture_generator(value)
         if isinstance(value, torch.Tensor) and value.is_sparse:
             return "torch.sparse", (*internals.sparse_parts(value), list(value.shape))
-        if isinstance(value, torch.dtype | torch.device | torch.Size):
+        if isinstance(value, torch.device):
+            # In a worker that trains on its CPU, a script's `device` is that of the model.
+            role = devices.describe(value)
+            return "torch.device", {LOCAL: ACCELERATOR if role == CPU else role}
+        if isinstance(value, torch.dtype | torch.Size):
             size = isinstance(value, torch.Size)
             return f"torch.{type(value).__name__}", list(value) if size else str(value)
         return super().capture(value)
 
     def restore(self, kind: str, tree: Any, into: Any) -> Any:
         if kind == "torch.Generator":
-            return (into or torch.Generator(tree[0])).set_state(tree[1])
+            return devices.restore_generator(tree, into)
         if kind == "torch.sparse":
-            return torch.sparse_coo_tensor(*tree, check_invariants=True)
+            return torch.sparse_coo_tensor(*tree, device=tree[1].device, check_invariants=True)
         if kind == "torch.dtype":
             return getattr(torch, tree.removeprefix("torch."))
         if kind == "torch.device":
-            return into or torch.device(_device(tree))
+            return into or devices.find(tree[LOCAL])
         if kind == "torch.Size":
             return torch.Size(tree)
         if kind == "tensor":
@@ -268,21 +275,13 @@ class _Torch(Framework):
         spent_gradients.watch_gradients(optimizer, in_steps=in_steps)
 
     def get_generators(self) -> dict[str, bytes]:
-        states = {"cpu": torch.get_rng_state()}
-        if module := _device_generator():
-            states[str(_accelerator())] = module.get_rng_state()
-        return {kind: state.numpy().tobytes() for kind, state in states.items()}
+        return devices.get_generators()
 
     def set_generators(self, states: Mapping[str, bytes]) -> None:
-        for kind, state in states.items():
-            if kind in ("cpu", _accelerator()):
-                module: Any = torch if kind == "cpu" else torch.get_device_module(kind)
-                module.set_rng_state(torch.from_numpy(np.frombuffer(bytearray(state), np.uint8)))
+        devices.set_generators(states)
 
     def seed_generators(self, seed: int) -> None:
-        torch.default_generator.manual_seed(seed)  # torch.manual_seed takes 100 times as long
-        if module := _device_generator():
-            module.manual_seed(seed)
+        devices.seed_generators(seed)
 
 
 def _is_data(value: Any, depth: int = 0) -> bool:
@@ -430,6 +429,7 @@ def _restore_module(module: Any, tree: Any) -> None:
 def _restore_optimizer(optimizer: Any, tree: Any) -> None:
     state, parameters = dict(tree), _parameters(optimizer)
     local, saved = state.pop(LOCAL), state.pop("parameters")
+    devices.adapt_to_kernels(state, optimizer)
     optimizer.load_state_dict(state)
     internals.set_stepped(optimizer, stepped=local["stepped"])
     spent_gradients.history_of(optimizer).is_reused |= local["reuses_gradients"]

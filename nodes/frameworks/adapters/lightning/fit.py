@@ -20,7 +20,7 @@ from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.step import LightningSteps, adapter_options
 from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state import Attributes, decode, encode
+from nodes.frameworks.state import Attributes, Placement, encode
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.torch.state import TORCH
 
@@ -204,12 +204,17 @@ class Fit:
             "directories": internals.get_directories(self._trainer),
             "first_epoch": self._first_epoch,
             "loops": self._loops.save(),
-            "metrics": {name: logs.state_of(one) for name, one in self._metrics()},
-            "owners": [one.state_dict() for one in list(self._owners.values())[1:]],
+            **self._states(),
         }
         # Encoded, it is not loaded in place. As a tensor, it counts toward the limits on sizes.
         data = bytearray(encode(tree, TORCH, "the trainer's state"))
         return {LOCAL: torch.frombuffer(data, dtype=torch.uint8)}
+
+    def _states(self) -> dict[str, Any]:
+        return {
+            "metrics": {name: logs.state_of(one) for name, one in self._metrics()},
+            "owners": [one.state_dict() for one in list(self._owners.values())[1:]],
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict` from another worker or from a checkpoint.
@@ -218,7 +223,10 @@ class Fit:
         hooks before the first epoch see the same initial state as in the other workers.
         """
         self._saved = state
-        tree = decode(state[LOCAL].numpy().tobytes(), TORCH)
+        # Lightning keeps what was logged on the module's device.
+        placement = Placement(TORCH)
+        placement.observe({"loops": torch.empty(0, device=self._module.device), **self._states()})
+        tree = placement.decode(TORCH.to_bytes(state[LOCAL]).tobytes())
         internals.set_directories(self._trainer, *tree["directories"])
         internals.forget_metric_addresses(self._module)
         self._first_epoch = tree["first_epoch"]

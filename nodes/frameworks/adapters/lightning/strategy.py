@@ -15,13 +15,14 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from nodes.frameworks.adapters.checks import check_whole_model, warn_if_untested
+from nodes.frameworks.adapters.checks import check_whole_model
 from nodes.frameworks.adapters.files import copy_to_all_hosts, in_main_worker, staged
 from nodes.frameworks.adapters.lightning import hooks, internals, logs
 from nodes.frameworks.adapters.lightning.fit import Fit
 from nodes.frameworks.adapters.lightning.hooks import NEW, OLD, pl
 from nodes.frameworks.loop.script import Script, script_of
 from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.versions import warn_if_untested
 from nodes.frameworks.worker import host_first
 from paramserver.errors import UserError
 

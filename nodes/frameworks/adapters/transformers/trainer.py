@@ -20,7 +20,7 @@ import transformers
 from transformers import Trainer
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 
-from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
+from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding
 from nodes.frameworks.adapters.files import continue_directories, staged
 from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.adapters.transformers import internals, ranks
@@ -34,6 +34,7 @@ from nodes.frameworks.adapters.transformers.training import (
 )
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
 
 GENERATING_TRAINERS = ("GRPO", "RLOO", "PPO", "OnlineDPO", "Distillation", "GOLD", "SDPO", "SDFT")

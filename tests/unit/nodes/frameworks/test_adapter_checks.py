@@ -6,7 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding, warn_if_untested
+from nodes.frameworks.adapters.checks import check_whole_model, refuse_sharding
+from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
 
 

@@ -1,0 +1,207 @@
+"""Tests that need the device "sim". `test_torch_device` runs them in a process of their own."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from accelerate.state import AcceleratorState, GradientState, PartialState
+from torch import nn
+
+from nodes.frameworks.settings import load_script_config
+from nodes.frameworks.state import Generators, decode, encode
+from nodes.frameworks.state.variables import fingerprint
+from nodes.frameworks.torch import devices
+from nodes.frameworks.torch.state import TORCH
+from paramserver.torch import prepare
+from tests.harness.script_threads import Threads
+from tests.harness.scripts import SavingGroup, new_script
+from tests.harness.sim_device import COUNTS
+from tests.integration.frameworks.device_patterns import (
+    PATTERNS,
+    execute,
+    libraries_on_the_workers_device,
+)
+
+pytestmark = pytest.mark.usefixtures("several_runs")
+either_is_oldest = pytest.mark.parametrize(("older", "younger"), [("cpu", "sim"), ("sim", "cpu")])
+assert_close = partial(torch.testing.assert_close, rtol=1e-3, atol=1e-4, equal_nan=True)
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path: Path) -> Iterator[None]:
+    torch.set_num_threads(1)
+    with contextlib.chdir(tmp_path):
+        yield
+
+
+class UnlikeThreads(Threads):
+    """Workers that each keep what PyTorch and accelerate have once in a process."""
+
+    def wait(self, condition: Callable[[], object]) -> None:
+        tables = [one._shared_state for one in (AcceleratorState, GradientState, PartialState)]
+        tables.append(vars(devices._model))
+        saved = [dict(table) for table in tables]
+        with Generators(TORCH).seeded(0):
+            super().wait(condition)
+            for table, own in zip(tables, saved, strict=True):
+                table.clear()
+                table.update(own)
+
+    def results(self, script: Callable[[str], Any], older: str, younger: str) -> list[Any]:
+        """Call ``script`` with the device ``older`` in the founder, and ``younger`` in the others."""
+        workers = self.run(lambda name: script(older if name == "a" else younger))
+        return [worker.result() for worker in workers.values()]
+
+
+def test_a_copy_to_pinned_memory_arrives_when_it_is_awaited() -> None:
+    pinned = torch.ones(3, device="sim").to("cpu", non_blocking=True)
+    assert pinned.isnan().all()
+    torch.accelerator.current_stream().record_event().synchronize()
+    assert pinned.tolist() == [1, 1, 1]
+    pinned.to("sim", non_blocking=True)
+    pinned.zero_()
+    with pytest.raises(RuntimeError, match="overwritten"):
+        torch.accelerator.synchronize()
+
+
+@either_is_oldest
+@pytest.mark.parametrize("name", PATTERNS)
+def test_a_script_is_joined_and_resumed(
+    name: str, older: str, younger: str, tmp_path: Path
+) -> None:
+    group = SavingGroup(tmp_path)
+    with new_script(group):
+        expected = execute(name, older)
+    threads = UnlikeThreads(tmp_path, b=("prepare", 1), c=("step", 2))
+    found = threads.results(partial(execute, name), older, younger)
+    with new_script(SavingGroup(start=group.saved[-1])):
+        found.append(execute(name, younger))
+    assert_close(found, [expected] * 4)
+
+
+@either_is_oldest
+def test_diloco(older: str, younger: str, tmp_path: Path) -> None:
+    def train(*places: str) -> list[Any]:
+        threads = UnlikeThreads(tmp_path, b=("prepare", 1), c=("epoch_start", 2))
+        for worker in threads.workers.values():
+            worker.settings = load_script_config(["mode=diloco", "train.local_steps=2"], {})
+        return threads.results(partial(execute, "outputs_and_validation"), *places)
+
+    assert_close(train(older, younger), train("cpu", "cpu"))
+
+
+@either_is_oldest
+@pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize(
+    "name", ["accelerate:accumulate", "lightning:everything", "transformers:early_stopping"]
+)
+def test_an_adapter(name: str, older: str, younger: str, tmp_path: Path) -> None:
+    with libraries_on_the_workers_device():
+        threads = UnlikeThreads(tmp_path, b=("step", 2))
+        found = threads.results(partial(execute, name), older, younger)
+        with new_script():
+            assert_close(found, [execute(name, "cpu")] * 2)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_gradient_crosses_to_the_host_once_each_way(dtype: Any, tmp_path: Path) -> None:
+    def script(device: str) -> Any:
+        weights = [torch.ones(4096, dtype=dtype, device=device).requires_grad_() for _ in range(20)]
+        run = prepare(*weights, microbatches=2)
+        for batch in run.steps([torch.arange(4.0)] * 4):
+            before = COUNTS.copy()
+            for x in batch:
+                loss = sum(i * one.float().sum() for i, one in enumerate(weights)) * x.mean()
+                run.backward(loss)
+            used = COUNTS - before
+        assert [one.grad.unique().item() for one in weights] == [6 * i for i in range(20)]
+        return used
+
+    used, _ = UnlikeThreads(tmp_path, b=("prepare", 1)).results(script, "sim", "cpu")
+    print(used)
+    for direction in ("uploaded bytes", "downloaded bytes"):
+        assert 20 * 4096 * dtype.itemsize <= used[direction] < 21 * 4096 * 4
+    assert used["waits"] < 10
+
+
+def test_partial_sums_return_from_the_host() -> None:
+    weight = torch.ones(5, device="sim", requires_grad=True)
+    with new_script():
+        run = prepare(weight, microbatches=16)
+        for batch in run.steps([torch.arange(32.0)]):
+            for x in batch:
+                run.backward(weight.sum() * x.mean())
+    assert weight.grad.tolist() == [15.5] * 5
+
+
+@contextlib.contextmanager
+def training_on(device: str) -> Iterator[Any]:
+    with new_script():
+        run = prepare(nn.Linear(1, 1).to(device))
+        yield run
+
+
+@pytest.mark.parametrize("device", ["cpu", "sim:1"])
+def test_values_follow_the_model_and_keep_their_hash(device: str) -> None:
+    with training_on("sim:0"):
+        value = [torch.ones(2, device="sim:0"), torch.ones(2), torch.device("sim")]
+        data = encode(value, TORCH)
+        expected = fingerprint(value, TORCH)
+    with training_on(device):
+        found = decode(data, TORCH)
+        assert fingerprint(found, TORCH) == expected
+    assert [*map(str, (found[0].device, found[1].device, found[2]))] == [device, "cpu", device]
+
+
+def test_the_generator_of_a_second_card_is_seeded_and_restored() -> None:
+    draw = partial(torch.rand, 3, device="sim:1")
+    inside = []
+    after = []
+    with training_on("sim:1"):
+        for _ in range(2):
+            with Generators(TORCH).seeded(1):
+                inside.append(draw().tolist())
+            after.append(draw().tolist())
+    assert inside[0] == inside[1]
+    assert after[0] != after[1]
+
+
+class Generator(torch.Generator):
+    """A generator of "sim". Like CUDA's, its state is a seed and an offset."""
+
+    device = torch.device("sim")
+
+    def get_state(self) -> Any:
+        return torch.tensor([self.initial_seed(), 0]).view(torch.uint8)
+
+    def set_state(self, state: Any) -> Any:
+        assert state.is_cpu
+        seed, _ = state.view(torch.int64).tolist()
+        return self.manual_seed(seed)
+
+
+@either_is_oldest
+def test_dropout_and_a_devices_own_generator(older: str, younger: str, tmp_path: Path) -> None:
+    def script(device: str) -> Any:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(3, 8), nn.Dropout()).to(device)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        generator = Generator() if device == "sim" else torch.Generator()
+        run = prepare(model, optimizer, generator)
+        for batch in run.steps([torch.randn(8, 3)] * 5):
+            optimizer.zero_grad()
+            for x in batch:
+                noisy = x + torch.rand(x.shape, generator=generator)
+                run.backward(model(noisy.to(device)).square().mean())
+            optimizer.step()
+        return model.cpu().state_dict()
+
+    threads = UnlikeThreads(tmp_path, b=("prepare", 1), c=("step", 2))
+    found = threads.results(script, older, younger)
+    assert_close(found, [found[0]] * 3)
