@@ -289,6 +289,8 @@ _kernels.impl("_copy_from", _copy)
 _kernels.impl("_to_copy", _to_copy)
 _kernels.impl("resize_", _resize)
 _kernels.impl("_local_scalar_dense", lambda tensor: tensor.cpu().item())
+# This lets Module.to() keep the identity of each parameter.
+_kernels.impl("_has_compatible_shallow_copy_type", lambda one, other: one.layout == other.layout)
 # The default kernels of these would not reach the fallback, or would round otherwise than the CPU's.
 for _name in ("convolution", "convolution_backward", "native_layer_norm", "native_group_norm"):
     _kernels.impl(_name, partial(_compute, getattr(aten, _name).default))

@@ -132,7 +132,7 @@ def accumulate(accelerator: Any) -> Any:
     optimizer, average = SGD(model.parameters(), 0.5, 0.9), copy.deepcopy(model)
     model, optimizer, train = accelerator.prepare(model, optimizer, loader())
     scheduler = accelerator.prepare(lr_scheduler.StepLR(optimizer.optimizer, 2, 0.7))
-    accelerator.register(average)
+    accelerator.register(average.to(accelerator.device))
     state = accelerator.run.state
     state.history = []
     for epoch in accelerator.run.epochs(3):

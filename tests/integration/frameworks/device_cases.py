@@ -99,11 +99,11 @@ def test_diloco(older: str, younger: str, tmp_path: Path) -> None:
 @either_is_oldest
 @pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 @pytest.mark.parametrize(
-    "name", ["accelerate:accumulate", "lightning:everything", "transformers:early_stopping"]
+    "name", ["accelerate:accumulate", "lightning:logging", "transformers:early_stopping"]
 )
 def test_an_adapter(name: str, older: str, younger: str, tmp_path: Path) -> None:
     with libraries_on_the_workers_device():
-        threads = UnlikeThreads(tmp_path, b=("step", 2))
+        threads = UnlikeThreads(tmp_path, b=("step", 1))
         found = threads.results(partial(execute, name), older, younger)
         with new_script():
             assert_close(found, [execute(name, "cpu")] * 2)
@@ -124,7 +124,6 @@ def test_a_gradient_crosses_to_the_host_once_each_way(dtype: Any, tmp_path: Path
         return used
 
     used, _ = UnlikeThreads(tmp_path, b=("prepare", 1)).results(script, "sim", "cpu")
-    print(used)
     for direction in ("uploaded bytes", "downloaded bytes"):
         assert 20 * 4096 * dtype.itemsize <= used[direction] < 21 * 4096 * 4
     assert used["waits"] < 10

@@ -29,6 +29,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from paramserver.torch import prepare
 from tests.harness import sim_device  # noqa: F401 (registers the device)
+from tests.harness.process import ROOT
 
 PATTERNS: dict[str, Callable[[str], Any]] = {}
 _worker = threading.local()
@@ -152,9 +153,10 @@ def the_main_worker_decides(device: str) -> Any:
 def libraries_on_the_workers_device() -> Iterator[None]:
     """Make the libraries choose the device that `execute` got, although their scripts name the CPU."""
     device = property(lambda _: torch.empty(0, device=_worker.device).device)
+    after_setup = property(lambda arguments: arguments._setup_devices and device.fget(arguments))
     with (
         mock.patch("accelerate.Accelerator.device", device),
-        mock.patch("transformers.TrainingArguments.device", device),
+        mock.patch("transformers.TrainingArguments.device", after_setup),
         mock.patch("nodes.frameworks.adapters.lightning.strategy._Hooks.root_device", device),
         mock.patch("lightning.pytorch.accelerators.CPUAccelerator.setup_device"),
     ):
@@ -174,17 +176,25 @@ def execute(name: str, device: str) -> Any:
             from paramserver.lightning import Strategy
             from tests.integration.frameworks import lightning_patterns
 
-            result = lightning_patterns.PATTERNS[case](Strategy(microbatches=2))
+            strategy = Strategy(microbatches=2)
+            if case == "logging":  # a shorter `everything`, without files and progress bars
+                result = lightning_patterns.fit(
+                    strategy, lightning_patterns.Logging(), max_epochs=2
+                )
+            else:
+                result = lightning_patterns.PATTERNS[case](strategy)
         case ["transformers", case]:
             from tests.integration.frameworks import trainer_cases
 
             trainer = trainer_cases.prepare(trainer_cases.CASES[case](Path("out")))
             trainer.args.dataloader_pin_memory = False
+            trainer.args.max_steps = 4
             trainer.train()
             assert_on(device, *trainer.model.parameters())
             result = dict(trainer.model.state_dict())
-        case ["example", path]:  # which stays on the CPU
-            result = dict(runpy.run_path(path)["model"].named_parameters())
+        case ["example", case]:  # which stays on the CPU
+            model = runpy.run_path(str(ROOT / f"examples/pytorch_{case}.py"))["model"]
+            result = dict(model.named_parameters())
         case _:
             result = PATTERNS[name](device)
     return tree_map_only(torch.Tensor, lambda tensor: tensor.detach().cpu(), result)
@@ -194,7 +204,9 @@ if __name__ == "__main__":
     names = sys.argv[1:]
     places = ("sim", "cpu") if "worker-1" in sys.orig_argv else ("cpu", "sim")
     with contextlib.ExitStack() as stack:
-        if not PATTERNS.keys() >= {*names}:
+        if names[0].startswith("example:"):
+            places = ("cpu",)
+        elif not PATTERNS.keys() >= {*names}:
             stack.enter_context(libraries_on_the_workers_device())
         results = [execute(name, place) for name in names for place in places]
     torch.save(results, f"result-{os.getpid()}.pt")

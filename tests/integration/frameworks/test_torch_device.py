@@ -1,7 +1,8 @@
-"""What a step asks of an accelerator, as far as a CPU can show it."""
+"""What a step asks of an accelerator, and workers on unlike devices, as far as a CPU can show it."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,7 +12,38 @@ from torch.multiprocessing.reductions import StorageWeakRef
 import paramserver.torch
 from nodes.frameworks.torch import backend
 from nodes.frameworks.torch.gradients import TorchGradients
-from tests.harness.scripts import new_script
+from tests.harness import process
+from tests.harness.scripts import new_script, train
+
+HERE = Path(__file__).parent
+GUIDE = ("outputs_and_validation", "a_worker_without_work", "the_main_worker_decides")
+ADAPTERS = ("accelerate:accumulate", "lightning:everything", "transformers:packed_lora")
+DILOCO = ("--set", "mode=diloco", "--set", "train.local_steps=2")
+
+
+@pytest.mark.timeout(900)
+def test_on_a_simulated_gpu() -> None:
+    done = process.run("pytest", "-q", str(HERE / "device_cases.py"), cwd=process.ROOT, seconds=880)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("options", "names"),
+    [
+        pytest.param((), GUIDE, id="guide"),
+        # test_on_a_simulated_gpu has the adapters and DiLoCo too, but with one kind of CPU.
+        pytest.param((), ADAPTERS, id="adapters", marks=pytest.mark.long),
+        pytest.param(DILOCO, GUIDE[:1], id="diloco", marks=pytest.mark.long),
+        pytest.param((), ["example:digits"], id="digits", marks=pytest.mark.long),
+        pytest.param((), ["example:recommender"], id="recommender", marks=pytest.mark.long),
+    ],
+)
+def test_unlike_workers_train_to_the_end(options: Any, names: Any, tmp_path: Path) -> None:
+    script = str(HERE / "device_patterns.py")
+    train(tmp_path, "--workers", "2", "--set", "device.select=numpy", *options, script, *names)
+    first, second = map(torch.load, tmp_path.glob("result-*.pt"))
+    torch.testing.assert_close(first, second, rtol=1e-3, atol=1e-4, equal_nan=True)
 
 
 def test_the_device_holds_two_copies_of_the_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
