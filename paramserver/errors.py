@@ -26,6 +26,7 @@
     │   ├── NoWorkers
     │   │   └── NoContact
     │   └── SlicesLost
+    │       └── WorkersOutOfMemory
     ├── RunEnded                                a script's worker has no more work
     ├── ProtocolError                           the remote side violated the protocol
     │   ├── BadFrame
@@ -229,6 +230,10 @@ class NoContact(NoWorkers):
 
 class SlicesLost(TryAgain):
     """The last in-sync replica of some slices has died."""
+
+
+class WorkersOutOfMemory(SlicesLost):
+    """The last worker with a script's state has run out of memory."""
 
 
 class RunEnded(ParamserverError):

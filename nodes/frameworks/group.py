@@ -12,10 +12,12 @@ them.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.memory import MemoryLimits
 from paramserver.base import Floats, Span
 from paramserver.errors import TryAgain
 from paramserver.scheduler.messages import Cursor as Cursor
@@ -145,6 +147,14 @@ class Group(Protocol):
         without microbatches are left out. A collective with ``len(merged)`` parts assigns one part to
         each of the others, in order.
         """
+
+    @property
+    def memory(self) -> MemoryLimits:
+        """The workers' limits on their microbatches."""
+
+    @property
+    def out_of_memory_at(self) -> int | None:
+        """The step in which a member has last run out of memory. It is set before any takeover."""
 
     def share(self, parts: int) -> Sequence[int]:
         """Return the parts that this worker would compute in a collective, for prefetching."""
@@ -301,6 +311,12 @@ class LocalGroup:
     settings: Any = None
     meets = False
     joining: Joining | None = None
+    out_of_memory_at: int | None = None
+
+    @cached_property
+    def memory(self) -> MemoryLimits:
+        """See `Group.memory`."""
+        return MemoryLimits()
 
     def share(self, parts: int) -> Sequence[int]:
         """Return all parts."""

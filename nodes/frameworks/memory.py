@@ -1,11 +1,22 @@
-"""Recognizes that a script has run out of memory. This module imports no framework."""
+"""Recognizes that a script has run out of memory, and keeps the sizes that fit. No I/O.
+
+An exception in the body of ``for x in batch:`` unwinds the script, and the loop cannot catch it. So the
+loop leaves a note of what it is computing, which the worker's process reads once the script has failed.
+The worker reports a `SizeLimit` of half that size to the driver, and starts its script again. The
+driver repeats all limits in its replies, so they outlive the worker's process under any launcher.
+"""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
+from nodes.frameworks.messages import SizeLimit
 from paramserver.errors import ParamserverError
 
+SAVE_MEMORY = "use a smaller or quantized model, LoRA, an 8-bit optimizer or a larger device"
+"""The advice where smaller microbatches would not help."""
 _ALLOCATION_FAILURE = re.compile(
     r"\bout of memory"  # CUDA, HIP, MPS, XPU and XLA
     r"|OutOfMemory|OUT_OF_(DEVICE|HOST)_MEMORY|_OUT_OF_MEMORY"  # their error codes
@@ -15,6 +26,44 @@ _ALLOCATION_FAILURE = re.compile(
     r"|RESOURCE_EXHAUSTED.*(alloc|memory)",  # web services use that status for quotas
     re.IGNORECASE,
 )
+
+
+class Shortage(NamedTuple):
+    """The ``message`` about a lack of memory, and the ``limit`` with which to try again, if any."""
+
+    message: str
+    limit: SizeLimit | None = None
+
+
+class MemoryLimits:
+    """What a worker knows about the microbatches that fit in the memory of the run's workers.
+
+    Attributes:
+        found: The limits that the driver has collected. The peer's thread replaces the sequence.
+        saved: The limits in the state from which this worker has started, which a resume keeps.
+        diagnose: Says what follows if the current microbatch does not fit; None outside of one.
+    """
+
+    def __init__(self) -> None:
+        self.found: Sequence[SizeLimit] = ()
+        self.saved: Sequence[SizeLimit] = ()
+        self.diagnose: Callable[[], Shortage] | None = None
+
+    def latest(self) -> list[SizeLimit]:
+        """Return the latest limit of each worker that has one."""
+        return list({limit.worker: limit for limit in (*self.saved, *self.found)}.values())
+
+    def max_examples(self, worker: str, kind: str, step: int) -> int | None:
+        """Return the limit of a worker with this ``kind`` of device in a step, if it has one."""
+        for limit in self.latest():
+            if limit.worker == worker and limit.kind == kind:
+                # A run that starts from scratch again needs two examples for its split check.
+                return limit.examples if step >= limit.step else max(limit.examples, 2)
+        return None
+
+    def has_run_out(self, steps: range) -> bool:
+        """Return True if a worker has run out of memory in one of these steps."""
+        return any(limit.step in steps for limit in self.found)
 
 
 def find_memory_error(outermost: BaseException | None) -> BaseException | None:

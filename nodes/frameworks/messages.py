@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
+from paramserver.errors import ModelTooLarge
 from paramserver.rpc import Count, RequestMessage, message
 from paramserver.scheduler.messages import Outcome, Rejection
 from paramserver.training import StateKey
@@ -45,6 +46,22 @@ class Line(NamedTuple):
     number: int = 0
 
 
+class SizeLimit(NamedTuple):
+    """A limit on the microbatches of a worker that has run out of memory.
+
+    Attributes:
+        worker: The worker's name.
+        kind: Its `Description.kind`. The name may pass to another device, which has no limit.
+        examples: The most examples that it computes at a time.
+        step: The run's step in which a larger microbatch did not fit.
+    """
+
+    worker: Name
+    kind: Text
+    examples: Annotated[int, Field(gt=0)]
+    step: Count
+
+
 class ScriptEnd(NamedTuple):
     """How a worker's script ended.
 
@@ -55,6 +72,7 @@ class ScriptEnd(NamedTuple):
         traceback: The traceback of the exception that ended it, if any.
         cause: The name of the error class that describes the failure, if the exit code says too little.
         is_quarantined: True if this worker alone has computed NaN or infinity.
+        size_limit: Set if the script has run out of memory, and starts again with this limit.
     """
 
     exit_code: Annotated[int, Field(ge=0, le=255)]
@@ -62,6 +80,12 @@ class ScriptEnd(NamedTuple):
     traceback: Annotated[str, Field(max_length=MAX_TRACEBACK_CHARS)] = ""
     cause: Name | None = None
     is_quarantined: bool = False
+    size_limit: SizeLimit | None = None
+
+    @property
+    def is_out_of_memory(self) -> bool:
+        """True if the script has run out of memory."""
+        return self.cause == ModelTooLarge.__name__
 
 
 @message(7000)
@@ -100,11 +124,13 @@ class ScriptDirective:
         accepted: True once the driver has accepted the worker's description.
         end: If set, the worker must exit, with this exit code and error.
         grants_main: The answer to `ReportScript.claims_main`, or None if the worker must ask again.
+        size_limits: The latest limit of each worker that has run out of memory.
     """
 
     accepted: bool = False
     end: ScriptEnd | None = None
     grants_main: bool | None = None
+    size_limits: list[SizeLimit] = []  # noqa: RUF012
 
 
 @message(7003)

@@ -324,6 +324,7 @@ class ReplicaPlan(NamedTuple):
         restarting: The member that must start its script again, in order to become the main worker.
         awaits_main: True if the members must take no further step until there is a main worker.
         main_left_at: The step before which a main worker has last left gracefully, with its work done.
+        out_of_memory_at: The step in which a member has last run out of memory after it had trained.
     """
 
     generation: Increment
@@ -335,6 +336,7 @@ class ReplicaPlan(NamedTuple):
     restarting: PeerId | None = None
     awaits_main: bool = False
     main_left_at: Increment | None = None
+    out_of_memory_at: Increment | None = None
 
     @property
     def microbatches(self) -> int:
@@ -397,10 +399,13 @@ ReasonsByWorker = Annotated[dict[str, Reason], Field(max_length=MAX_REASONS)]
 
 Rejection = Literal["deferred", "turned_away"]
 """What becomes of a worker that is not admitted: it tries again at an epoch's start, or it exits."""
-Outcome = Literal["done", "stopped", "left", "lost", "restarting", "behind", Rejection]
+Outcome = Literal[
+    "done", "stopped", "left", "lost", "restarting", "behind", "out_of_memory", Rejection
+]
 """How a script's worker ends. With "lost", it asks for another attempt from the last checkpoint. With
 "restarting", it starts its script again in order to become the main worker. With "behind", it does so
-in order to wait for the next epoch, because it could not catch up.
+in order to wait for the next epoch, because it could not catch up. With "out_of_memory", it comes back
+with smaller microbatches or never, so no limit on failures has to count it.
 """
 
 

@@ -7,13 +7,14 @@ import json
 import os
 import re
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from nodes.frameworks.group import LocalGroup, Place, SaveState
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.memory import MemoryLimits, find_memory_error
 from nodes.frameworks.settings import load_script_config
 from tests.harness.gate import Gate
 from tests.harness.process import Running, run
@@ -119,6 +120,28 @@ def new_script(group: LocalGroup | None = None) -> Iterator[None]:
             yield
     finally:
         script_of.cache_clear()
+
+
+def search_for_size(script: Callable[[], Any], *sets: str) -> tuple[Any, list[str]]:
+    """Start a sole worker's script again whenever it runs out of memory, as its process would.
+
+    Returns:
+        The script's result, or None if the worker gives up, and the message about each failure.
+    """
+    memory = MemoryLimits()
+    messages: list[str] = []
+    while True:
+        with script_with(*sets), mock.patch.object(LocalGroup, "memory", memory):
+            try:
+                return script(), messages
+            except Exception as error:
+                if find_memory_error(error) is None or memory.diagnose is None:
+                    raise
+            shortage = memory.diagnose()
+        messages.append(shortage.message)
+        if shortage.limit is None:
+            return None, messages
+        memory.found = [shortage.limit]
 
 
 def script_with(*sets: str) -> contextlib.AbstractContextManager[None]:

@@ -114,6 +114,7 @@ class Accelerator(accelerate.Accelerator):
         *arguments: As for ``accelerate.Accelerator``.
         microbatches: The number of parts in which a batch is computed; by default the run chooses it.
             With ``gradient_accumulation_steps``, each batch is one microbatch instead.
+        max_microbatch_size: The most examples that this worker computes at a time.
         **options: As for ``accelerate.Accelerator``.
 
     Raises:
@@ -124,7 +125,13 @@ class Accelerator(accelerate.Accelerator):
     trackers: list[Any]
     local_main_process_first = staticmethod(host_first)
 
-    def __init__(self, *arguments: Any, microbatches: int | None = None, **options: Any) -> None:
+    def __init__(
+        self,
+        *arguments: Any,
+        microbatches: int | None = None,
+        max_microbatch_size: int | None = None,
+        **options: Any,
+    ) -> None:
         warn_if_untested("accelerate", accelerate.__version__)
         refuse_sharding(
             fsdp=options.get("fsdp_plugin") or parse_flag_from_env("ACCELERATE_USE_FSDP"),
@@ -137,10 +144,13 @@ class Accelerator(accelerate.Accelerator):
         if self.gradient_accumulation_steps > 1:
             if microbatches:
                 raise UserError("remove microbatches=: each accumulated batch is one microbatch")
+            if max_microbatch_size:
+                raise UserError("remove max_microbatch_size=, and accumulate smaller batches")
             if not self.gradient_state.sync_with_dataloader:
                 raise UserError("a step ends with its epoch: remove sync_with_dataloader=False")
         self._script = script_of(TORCH)
         self._microbatches = microbatches
+        self._max_microbatch_size = max_microbatch_size
         self._run: AdapterRun | None = None
         self._objects_of_run: list[Any] = []
         self._registered: list[Any] = []
@@ -195,6 +205,7 @@ class Accelerator(accelerate.Accelerator):
             scaler=self.scaler,
             options=options,
             microbatches=self.gradient_accumulation_steps if accumulates else self._microbatches,
+            max_microbatch_size=self._max_microbatch_size,
         )
         self._continue_directories()
         return self._run

@@ -22,7 +22,14 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.messages import SETUP, Line, ReportScript, ScriptDirective, ScriptEnd
+from nodes.frameworks.messages import (
+    SETUP,
+    Line,
+    ReportScript,
+    ScriptDirective,
+    ScriptEnd,
+    SizeLimit,
+)
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError, error_class
 from paramserver.peer import Verdict
 from paramserver.scheduler import RunDocument
@@ -126,6 +133,7 @@ class Roster:
         self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
         self._failures: Counter[str] = Counter()
+        self._size_limits: dict[str, SizeLimit] = {}
         self._rejections: deque[_Rejection] = deque(maxlen=MAX_WORKERS)  # not announced yet
         self._said: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._dismissal: ScriptEnd | None = None
@@ -149,7 +157,9 @@ class Roster:
             self._record_lines(worker, promoted=promoted)
             if description is not None and worker.accepted_at is None:
                 self._record_description(worker, description, now)
-            if report.end is not None and report.rejection is not None:
+            if report.end is not None and report.end.is_out_of_memory:
+                self._record_shortage(worker, report.end, now)
+            elif report.end is not None and report.rejection is not None:
                 self._record_rejection(worker, report.end, now)
             elif report.end is not None and worker.dismissal is None:
                 worker.dismissal, worker.final = report.end, not report.end.exit_code
@@ -158,7 +168,8 @@ class Roster:
         end = worker.dismissal or self._dismissal
         worker.gone = worker.gone or report.last or end is not None
         grants_main = self._answer_claim(worker, now) if report.claims_main and not end else None
-        return ScriptDirective(worker.accepted_at is not None, end, grants_main)
+        limits = list(self._size_limits.values())
+        return ScriptDirective(worker.accepted_at is not None, end, grants_main, limits)
 
     def _answer_claim(self, worker: ScriptWorker, now: float) -> bool | None:
         """Say whether a worker is to run the main worker's set-up; None while another is running it."""
@@ -280,6 +291,23 @@ class Roster:
         self._kept_out.pop(name, None)
         if len(self.turned_away) < MAX_WORKERS:
             self.turned_away[name] = reason
+
+    def _record_shortage(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
+        """Keep the limit of a worker that has run out of memory. Without one, it must leave."""
+        name = worker.report.name
+        if end.size_limit is not None and len(self._size_limits) < MAX_WORKERS:
+            self._size_limits[name] = end.size_limit
+            self._say(f"{name}: {end.error}")
+            return
+        self._turn_away(worker, end)
+        self._name_in_result(name, end.error)
+        ended = {other for other, one in self.workers.items() if one.final}
+        is_last = ended.issuperset(self._launched) and all(one.final for one in self.live(now))
+        is_awaited = self._steps is None and worker.accepted_at is None
+        if name in self._launched and (is_last or is_awaited):
+            self.error = self.error or self.last_failure
+        else:
+            self._say(f"{name} has left the run: {end.error}")
 
     def _record_rejection(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
         """Record the failure of a worker that was not admitted."""

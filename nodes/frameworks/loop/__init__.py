@@ -7,7 +7,8 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `run` has `Run`, the base class of the objects that ``prepare`` returns. Start reading there.
 - `backend` has what a framework provides, and the options of an adapter.
 - `context` tracks where the script is within a step, and `phase` has the saved state of a `Run`.
-- `splitting` divides a step into microbatches.
+- `splitting` divides a step into microbatches that fit in memory.
+- `evaluation` shares the batches of a validation.
 - `batch` has the loop over a step's microbatches, and `sums` adds their gradients and metrics.
 - `scaling` makes the workers agree on a loss scale.
 - `metrics` collects what the script logs for a step or a validation.

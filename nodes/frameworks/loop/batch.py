@@ -129,8 +129,8 @@ class Batch:
 
     def map(self, function: Callable[[Any], Any]) -> None:
         """Pass each microbatch through a function, as an adapter does to move it to its device."""
-        load = self._body.load
-        self._body.load = lambda part: function(load(part))
+        collate = self._body.collate
+        self._body.collate = lambda part: function(collate(part))
 
     def microbatches(self, place: str, count: Count | None = None) -> Generator[Any]:
         """Yield this worker's microbatches, and then add up the gradients of all workers.
@@ -322,7 +322,7 @@ class Batch:
         expected_calls = history.calls if history.sends_early else 0
         while not isinstance(work := next_work(collective), Total):
             pieces = [
-                context.splitter.pieces(self._step, self._spans[i], self.sizes)
+                context.splitter.pieces_to_compute(self._step, self._spans[i], self.sizes)
                 for i in indices[work.start : work.stop]
             ]
             send = partial(gradients.send, collective)
@@ -334,9 +334,12 @@ class Batch:
                     done = self._body.microbatch(
                         part, unit=self.size * history.unit, expected_calls=expected_calls
                     )
-                    tree = yield from self._body.execute(self.load(part), done, sums, gradients)
-                    output = encode(done.output, framework, "the value of run.output()")
-                    records.append(_record(done, tree, output))
+                    tree = yield from self._body.execute(
+                        self._body.load(part), done, sums, gradients
+                    )
+                    with context.splitter.allocating(done.examples):  # JAX fails only on reading
+                        output = encode(done.output, framework, "the value of run.output()")
+                        records.append(_record(done, tree, output))
                     if done.needs_repeats:
                         self._to_repeat.append(part)
                 notes.append(encode(records, framework))
@@ -345,7 +348,7 @@ class Batch:
 
     def load(self, part: Part) -> Any:
         """Return some of the step's examples, collated. The script may change them in place."""
-        return self._body.load(part)
+        return self._body.collate(part)
 
     def _add_up(self, count: Count) -> list[list[float]]:
         """Return the sums of a count over each batch. A worker loads only its own microbatches."""
@@ -357,7 +360,10 @@ class Batch:
             notes = []
             for span in self._spans[work.start : work.stop]:
                 pieces = context.splitter.pieces(self._step, span, self.sizes)
-                own = [(self._body.microbatch(one).batch, count(self.load(one))) for one in pieces]
+                own = [
+                    (self._body.microbatch(one).batch, count(self._body.load(one)))
+                    for one in pieces
+                ]
                 notes.append(encode(own, framework))
             collective.finish(notes, 0)
         rows: list[list[Sequence[float]]] = [[] for _ in self.sizes]

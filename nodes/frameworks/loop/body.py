@@ -29,13 +29,18 @@ class Body:
     Attributes:
         context: The step.
         sizes: See `Batch.sizes`.
-        load: Returns the collated examples of a `Part`.
+        collate: Returns the collated examples of a `Part`.
     """
 
     def __init__(self, context: StepContext, examples: StepExamples) -> None:
         self.context = context
         self.sizes: Sequence[int] = getattr(examples, "counts", [examples.count])
-        self.load = examples.load
+        self.collate = examples.load
+
+    def load(self, part: Part) -> Any:
+        """Return the collated examples of a microbatch or a probe."""
+        with self.context.splitter.allocating(part.stop - part.start):
+            return self.collate(part)
 
     def pieces(self) -> list[Part]:
         """Return the microbatches into which this worker would split the whole step.
@@ -65,11 +70,12 @@ class Body:
 
         The generator returns the result of `Gradients.stop`.
         """
-        gradients.start(microbatch, sums)
-        with self.context.computing(microbatch):
-            yield loaded
-        microbatch.read_weights()
-        return gradients.stop(microbatch, sums)
+        with self.context.splitter.allocating(microbatch.examples):
+            gradients.start(microbatch, sums)
+            with self.context.computing(microbatch):
+                yield loaded
+            microbatch.read_weights()
+            return gradients.stop(microbatch, sums)
 
     def probes(self) -> Iterator[Generator[Any, None, Measurement]]:
         """Yield a probe for each of the `pieces`. It is executed only if the caller yields from it."""

@@ -96,8 +96,26 @@ class LoopChecks:
         script.loop_check_seconds = time.monotonic() - started
         if is_optional:
             script.budget.spend("loops", script.loop_check_seconds)
-        workers = [_Findings(*one) for one in script.exchange(self._label, tuple(own)).values()]
-        self._conclude(min(workers, key=lambda one: (len(one.problems), one.split[0])))
+        self._conclude(self._agree(own, is_first=not visits))
+
+    def _agree(self, own: _Findings, *, is_first: bool) -> _Findings:
+        """Return the findings that all workers adopt, and record whether they verify the loop.
+
+        Only the workers with the largest pieces count, because a fault may not show in fewer examples.
+        A worker that has the memory for only one cannot run the split check at all.
+        """
+        body = self._body
+        size = max(part.stop - part.start for part in body.pieces() if part.stop <= body.sizes[0])
+        notes = self._script.exchange(self._label, (size, tuple(own))).values()
+        largest = max(size for size, _ in notes)
+        workers = [_Findings(*one) for size, one in notes if size == largest]
+        findings = min(workers, key=lambda one: (len(one.problems), one.split[0]))
+        was_halved = largest > 1 and "split" not in self._history.warned
+        if (was_halved and findings.split[0] == PASSED) or "split" in self._script.warn_only:
+            self._history.is_unverified = False
+        elif is_first:
+            self._history.is_unverified = True
+        return findings
 
     def _count_visit(self) -> int:
         """Return how often the loop has been executed before.

@@ -26,6 +26,7 @@ class LoopHistory:
         unit: The typical weight of an example. It is a power of two, so that scaling by it is exact.
         visits: How often the loop has been executed as a step's first loop, its second, and so on.
         warned: The kinds of warning that have been logged about the loop.
+        is_unverified: True if the loop has been checked, but has yet to pass a split check.
         metrics: In DiLoCo, the workers' mean metrics over the last round, once there are any.
     """
 
@@ -34,6 +35,7 @@ class LoopHistory:
     unit: float = 1.0
     visits: list[int] = field(default_factory=list)
     warned: list[str] = field(default_factory=list)
+    is_unverified: bool = False
     metrics: dict[str, float] | None = None
 
 

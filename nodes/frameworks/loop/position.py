@@ -123,6 +123,7 @@ class SavedBoundary(TypedDict):
         iterator: The name of the script's variable from which that loop draws, if it is an iterator.
         loss_scale: The scale of the saved gradients; see `LossScaling.own`.
         suspects: The hashes of the unregistered variables.
+        size_limits: Each worker's `SizeLimit`, as a plain tuple.
     """
 
     position: Position
@@ -134,3 +135,4 @@ class SavedBoundary(TypedDict):
     iterator: str | None
     loss_scale: float
     suspects: dict[str, int]
+    size_limits: list[tuple[str, str, int, int]]

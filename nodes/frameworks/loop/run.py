@@ -18,11 +18,12 @@ from nodes.frameworks.data import (
     length_of,
     split_batch,
 )
-from nodes.frameworks.group import Place, Total
+from nodes.frameworks.group import Place
 from nodes.frameworks.loop.backend import AdapterOptions, Backend
 from nodes.frameworks.loop.batch import Batch
 from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.drift import CHECK_EVERY, is_due
+from nodes.frameworks.loop.evaluation import SharedEvaluation
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop
 from nodes.frameworks.loop.reading import DataReader
@@ -30,10 +31,7 @@ from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
 from nodes.frameworks.loop.script import Script, script_of
 from nodes.frameworks.loop.splitting import StepSplitter
 from nodes.frameworks.loop.sums import add_metrics, means_of
-from nodes.frameworks.state import (
-    Placement,
-    encode,
-)
+from nodes.frameworks.state import Placement
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES
 from paramserver.errors import UserError
@@ -138,6 +136,7 @@ class Run:
         self._script = script
         self._context = StepContext(script, backend, options, phase, splitter)
         self._rounds = LocalRounds(self._context, outer) if outer else None
+        self._evaluation = SharedEvaluation(script)
         self._reader = DataReader(self._context)
         self._epochs_left = 1
         self.state = script.state.variables
@@ -296,13 +295,12 @@ class Run:
 
         placement = Placement(script.framework)
 
-        def compute(index: int) -> bytes:
-            whole = part(len(outputs) + index, batches[index].count)
-            loaded = batches[index].load(whole)
+        def compute(index: int) -> T:
+            batch = batches[index % limit]
+            whole = part(index, batch.count)
+            loaded = batch.load(whole)
             with script.generators.seeded(whole.seed + 1):
-                output = function(loaded)
-            placement.observe(output)
-            return encode(output, script.framework)
+                return function(loaded)
 
         with script.generators.seeded(
             self._context.phase.derive_seed("evaluate", "data", self.step)
@@ -314,14 +312,8 @@ class Run:
                     self._context.phase.derive_seed(*(batch.checksum for batch in batches)) % 16**8
                 )
                 label = f"run.evaluate() from batch {len(outputs)}, on the batches {checksum:08x}"
-                collective = script.group.begin(label, len(batches), ())
-                while not isinstance(work := collective.next(), Total):
-                    collective.finish([compute(i) for i in range(work.start, work.stop)], 0)
-                results = [placement.decode(one) for one in work.parts]
-                if placement.has_guessed and not outputs:
-                    compute(0)  # a worker without a batch has yet to see its devices
-                    results = [placement.decode(one) for one in work.parts]
-                outputs += results
+                indices = range(len(outputs), len(outputs) + len(batches))
+                outputs += self._evaluation.outputs(label, indices, compute, placement)
         return outputs
 
     def _epochs(self, values: Sequence[int]) -> Iterator[int]:
@@ -513,6 +505,8 @@ class Run:
                 self._rounds.open()
 
     def _end_epoch(self) -> None:
+        if self._context.in_microbatches:  # the script has failed, and the others finish the epoch
+            return
         progress = self._script.progress
         if progress.epoch_sums and not self._script.is_catching_up:
             progress.epochs += 1

@@ -38,6 +38,7 @@ from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
 from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.workers import NEWCOMER, Workers
+from nodes.frameworks.messages import SizeLimit
 from nodes.frameworks.state import (
     Framework,
     Generators,
@@ -88,6 +89,7 @@ class Script:
     Attributes:
         workers: The workers with which this one trains.
         main: The main worker's role.
+        memory: See `Group.memory`.
         is_local: True if there are no other workers, because the script was started with ``python``.
         rehearsal: The group, if ``paramserver check`` has started the run.
         settings: The run's settings, or None without a run.
@@ -112,6 +114,7 @@ class Script:
         self._is_saved = group is not None
         self.workers = Workers(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
+        self.memory = self._group.memory
         self.is_local = isinstance(self._group, LocalGroup)
         self.rehearsal = self._group if isinstance(self._group, Rehearsal) else None
         self.settings = self._group.settings
@@ -187,6 +190,7 @@ class Script:
             if (path := self._group.join(description)) is not None:
                 self.workers.group = LocalGroup()
                 self.aim_at(path)
+                self.memory.saved = [SizeLimit(*one) for one in self.saved["size_limits"]]
                 if not self.saved["in_loop"]:  # such a preview leads nowhere
                     self.await_state()
         position = self._phase_position = self._next_position()
@@ -529,6 +533,7 @@ class Script:
         in_steps = loop.source is not None and loop.index != loop.length
         if not self.is_catching_up:
             self._watch_gradients(in_steps=in_steps)
+            checkpoint |= self._precedes_shortage(place)
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
         elif position == self.target and self.joining is None:
             self._arrive()
@@ -537,6 +542,16 @@ class Script:
     def _watch_gradients(self, *, in_steps: bool) -> None:
         if self._is_saved:
             self.state.watch_gradients(in_steps=in_steps)
+
+    def _precedes_shortage(self, place: Place) -> bool:
+        """Return True at the last boundary before a step that has run out of memory, and is repeated.
+
+        That step may need several more tries. With a checkpoint here, those repeat no earlier step.
+        """
+        stride = self.settings.train.local_steps if self.takes_local_steps else 1
+        # After the last boundary of a loop, the next checkpoint follows the next loop's first step.
+        reach = {"step": stride, "loop_end": 2 * stride}.get(place, 0)
+        return self.memory.has_run_out(range(self.progress.steps, self.progress.steps + reach))
 
     def _arrive(self) -> None:
         assert self._snapshot is not None
@@ -596,6 +611,7 @@ class Script:
             length=loop.length,
             source=self.saved_source,
             iterator=None,
+            size_limits=[(*limit,) for limit in self.memory.latest()],
             loss_scale=self.scaling.own,
             suspects=self._saved_suspects or suspects.fingerprints(self.state),
         )

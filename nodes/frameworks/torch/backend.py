@@ -16,6 +16,7 @@ from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
 from nodes.frameworks.loop.context import StepContext
 from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.state.trees import Packer
 from nodes.frameworks.torch import devices, internals
@@ -197,6 +198,8 @@ class TorchBackend(Backend):
             self._collecting.backward(loss, options)
         except RuntimeError as error:
             if not is_shared or self._probed_loop != (context.step, context.passes):
+                raise
+            if find_memory_error(error) is not None:
                 raise
             probe.error = str(error).partition(" (")[0].partition("\n")[0]
         self._probed_loop = context.step, context.passes

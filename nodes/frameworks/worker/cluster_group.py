@@ -58,6 +58,7 @@ class ClusterGroup:
         self._worker, self._output, self._pid = worker, worker.output, os.getpid()
         self.settings, self.seed = worker.settings, worker.settings.seed
         self.lock_file, self.in_host_first, self.joined = worker.files.lock, False, False
+        self.memory = worker.memory
         self._calls: deque[Callable[[], object]] = deque()
         self._is_awake = self.is_exiting = False
         self._unsent = 0  # the elements that were posted since the event loop last ran
@@ -103,6 +104,11 @@ class ClusterGroup:
     def merged(self) -> Sequence[int]:
         """See `Group.merged`."""
         return self._replica.merged
+
+    @property
+    def out_of_memory_at(self) -> int | None:
+        """See `Group.out_of_memory_at`."""
+        return self._replica.out_of_memory_at
 
     @property
     def step(self) -> int:

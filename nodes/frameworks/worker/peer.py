@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.memory import MemoryLimits
 from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDirective, ScriptEnd
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.settings import ScriptConfig
@@ -45,8 +46,8 @@ class WorkerPeer:
 
     The worker's part in the run ends in one of three ways. The script ends, and calls `end`. Or the
     driver, the run or a signal *dismisses* the worker, whose script then gets `SystemExit` from its
-    next call of the run. Or the worker was evicted or gets another try at joining, and the peer's
-    thread restarts the process.
+    next call of the run. Or the worker was evicted, or gets another try at joining or with smaller
+    microbatches, and the peer's thread restarts the process.
 
     Args:
         membership: The settings with which the peer joins the cluster.
@@ -56,6 +57,7 @@ class WorkerPeer:
     Attributes:
         name: The worker's name.
         output: The script's lines for the driver.
+        memory: The workers' limits on their microbatches.
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
         on_report: Called on the peer's thread with each report, and with the driver's reply.
@@ -72,6 +74,7 @@ class WorkerPeer:
         self._membership, self._restarter = membership, restarter
         self.name = membership.me.name
         self.output = Output()
+        self.memory = MemoryLimits()
         self.dismissal: ScriptEnd | None = None
         self.on_join: Callable[[], None] = lambda: None
         self.on_report: Callable[[ReportScript, ScriptDirective], None] = lambda *_: None
@@ -306,6 +309,9 @@ class WorkerPeer:
         if self._replica is not None and self._end is not None:
             # An exception right after a loop must not lose the checkpoint with which that loop ended.
             await self._replica.finish_upload()
+            if self._end.is_out_of_memory:
+                await self._leave_for_memory(self._replica, self._end)
+                return
             if self._end.exit_code:
                 await self._replica.withdraw(self._end.error, differs=self._differs)
         if self._connected.done():  # before a restart, this learns whether the run is over
@@ -313,6 +319,15 @@ class WorkerPeer:
             if self._end and self.standing.rejection == "deferred" and directive.end is None:
                 echo(f"{self._end.traceback}{self._end.error}: trying again at the next epoch")
                 self._restart_with = {}
+
+    async def _leave_for_memory(self, replica: ScriptReplica, end: ScriptEnd) -> None:
+        """Leave the run, and restart the script if it may go on with smaller microbatches."""
+        # The driver hears first, so that it begins no attempt for which no worker is left.
+        directive = await self._send(end, last=True)
+        await replica.leave_for_memory()
+        if directive.end is None and end.size_limit is not None:
+            echo(end.error)
+            self._restart_with = {}
 
     @property
     def _speaks(self) -> bool:
@@ -348,6 +363,7 @@ class WorkerPeer:
         async with self._sending:
             directive = await self._link.request(report, body)
         self._reports += 1
+        self.memory.found = directive.size_limits
         self.on_report(report, directive)
         if directive.end is not None:
             self._dismiss(directive.end)

@@ -10,6 +10,7 @@ import os
 import signal
 import socket
 import sys
+import textwrap
 import threading
 import traceback
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from typing import Any
 from nodes.errors import FaultyWorker, NotAdmitted
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.description import ADD_PREPARE
+from nodes.frameworks.memory import SAVE_MEMORY, find_memory_error
 from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
@@ -33,11 +35,20 @@ from nodes.frameworks.worker.torchrun import explain_torchrun
 from paramserver.base import TERMINATION_SIGNALS, check_script_directory, echo
 from paramserver.cli import SignalDebouncer, exit_by_signal
 from paramserver.cluster import use_private_jitter
-from paramserver.errors import Diverged, NotReady, ParamserverError, ScriptFailed, UserError
+from paramserver.errors import (
+    Diverged,
+    ModelTooLarge,
+    NotReady,
+    ParamserverError,
+    ScriptFailed,
+    UserError,
+)
 from paramserver_kernels.operating_system import die_with_parent
 
 MAX_ERROR_CHARS = 16_000
 """The limit on an error message, which may list several findings with their remedies."""
+MAX_QUOTED_CHARS = 160
+"""How much of an allocator's message is quoted. It begins with the sizes."""
 _PACKAGES = tuple(
     str(Path(__file__).parents[3] / name) + os.sep for name in ("nodes", "paramserver")
 )
@@ -201,6 +212,8 @@ class _Process:
                 self._group.lock_file.unlink()
             return 0
         if worker.dismissal is None and self._signal is None:
+            if error is not None and (end := self._describe_shortage(error)) is not None:
+                return self.fail(end)
             end = describe_end(error, self._script, joined=self._group.joined)
             end = worker.project.explain(end)
             return self.fail(end, differs=isinstance(error, NotAdmitted))
@@ -211,6 +224,24 @@ class _Process:
         if worker.dismissal.error:
             echo(f"paramserver: {worker.dismissal.error}")
         return worker.dismissal.exit_code
+
+    def _describe_shortage(self, error: BaseException) -> ScriptEnd | None:
+        """Return how the script has ended if it has run out of memory, or else None."""
+        if not isinstance(error, ModelTooLarge):
+            failure = find_memory_error(error)
+            if failure is None:
+                return None
+            if self._worker.memory.diagnose is not None:
+                shortage = self._worker.memory.diagnose()
+                end = ScriptEnd(ModelTooLarge.exit_code, shortage.message)
+                return end._replace(cause=ModelTooLarge.__name__, size_limit=shortage.limit)
+            quoted = textwrap.shorten(str(failure) or type(failure).__name__, MAX_QUOTED_CHARS)
+            error = ModelTooLarge(
+                f"out of memory outside a microbatch, so smaller ones would not help ({quoted}): "
+                f"{SAVE_MEMORY}; in a validation, lower its batch size"
+            ).with_traceback(error.__traceback__)
+        end = describe_end(error, self._script, joined=self._group.joined)
+        return end._replace(cause=ModelTooLarge.__name__)
 
     def fail(self, end: ScriptEnd, *, differs: bool = False) -> int:
         """Report a failure to the driver and in this process's own output, and return its exit code.

@@ -58,6 +58,7 @@ class Replicas:
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
         vacancy: The search for a main worker, if there is one.
         main_left_at: See `ReplicaPlan`.
+        out_of_memory_at: See `ReplicaPlan`.
         examples: The most examples that a step has had; 0 until the first step.
         disabled: The names of the workers that were disabled when the plan was made.
         lost: True if the attempt has failed in a way that the next attempt repairs.
@@ -75,6 +76,7 @@ class Replicas:
     has_rejected: bool = False
     vacancy: Vacancy | None = None
     main_left_at: int | None = None
+    out_of_memory_at: int | None = None
     examples: int = 0
     disabled: list[str] = field(default_factory=list)
     lost: bool = False
@@ -228,6 +230,7 @@ class Replicas:
             restarting=restarting,
             awaits_main=main is None and waits_for_main,
             main_left_at=self.main_left_at,
+            out_of_memory_at=self.out_of_memory_at,
         )
 
     def revise(

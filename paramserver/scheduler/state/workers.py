@@ -131,6 +131,10 @@ class Workers:
         if peer in self.evicted:
             raise self.eviction_error(peer)
 
+    def has_left_for(self, peer: PeerId, cause: EvictionCause) -> bool:
+        """Return True if a worker was removed from the run for this cause."""
+        return peer in self.evicted and self.evicted[peer].cause == cause
+
     def eviction_error(self, peer: PeerId) -> Evicted:
         """Return the error to send to an evicted worker: `Banned` if the worker was at fault."""
         text = f"{peer.name} was evicted from run {self.spec.name} ({self.evicted[peer]})"

@@ -31,6 +31,7 @@ from paramserver.errors import (
     SlicesLost,
     TryAgain,
     UnknownTable,
+    WorkersOutOfMemory,
 )
 from paramserver.scheduler import (
     RunDocument,
@@ -366,6 +367,9 @@ class BaseDriver(ABC):
                 self._check_tenure()
                 if directive.attempt != self._spec.attempt:
                     raise UnknownTable(f"run {name} is still at an earlier attempt")
+                if directive.state["cause"] == WorkersOutOfMemory.__name__:
+                    result.steps = directive.state["steps"]
+                    raise WorkersOutOfMemory(str(directive.state["error"]))
                 if directive.lost:
                     raise SlicesLost(str(directive.state["error"]))
                 await saver.unblock(directive)

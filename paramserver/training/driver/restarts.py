@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
-from paramserver.base import echo
-from paramserver.errors import BadCheckpoint, SlicesLost
+from paramserver.base import echo, pluralize
+from paramserver.errors import BadCheckpoint, SlicesLost, WorkersOutOfMemory
 from paramserver.training.driver.base import BaseDriver
 from paramserver.training.driver.follower import Rewound
 from paramserver.training.result import Result
@@ -29,6 +29,7 @@ async def drive(
         restarts: Maximum number of additional attempts. A script needs one whenever its only worker
             dies, so only its attempts since the last one that has committed a checkpoint count.
             The same holds for a follow run, which never ends. Its rollbacks are not restarts.
+            An attempt that ends with `WorkersOutOfMemory` never counts.
 
     Returns:
         ``result``.
@@ -53,8 +54,11 @@ async def drive(
             )
             continue
         except SlicesLost as error:
+            is_free = isinstance(error, WorkersOutOfMemory)
             if restarts and driver.plan.renews_restarts and log and log.newest != newest:
                 limit = result.restarts + 1 + restarts
+            elif is_free:
+                limit += 1
             if driver.stopping or result.restarts >= limit:
                 raise error.with_advice(f"; {_advice(driver)}") from error
             lost = str(error)
@@ -71,7 +75,11 @@ async def drive(
         action = (
             f"resuming from {resume.checkpoint.directory}" if resume else "starting from scratch"
         )
-        echo(f"{lost}; {action} (restart {result.restarts}/{limit})")
+        if is_free:
+            repeated = result.steps - (resume.checkpoint.run["steps"] if resume else 0)
+            echo(f"{lost}; {action}, which repeats {pluralize(repeated, 'step')}")
+        else:
+            echo(f"{lost}; {action} (restart {result.restarts}/{limit})")
         driver = driver.next_attempt(resume)
 
 

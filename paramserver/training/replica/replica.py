@@ -200,6 +200,11 @@ class ScriptReplica:
         """
         return merged_shares(self._plan.shares, self.spec.microbatches)
 
+    @property
+    def out_of_memory_at(self) -> int | None:
+        """See `ReplicaPlan`. The value is that of the newest plan that this worker knows."""
+        return self._session.latest.out_of_memory_at
+
     def _shares(self, parts: int) -> Sequence[int]:
         shares = self._plan.shares
         return [min(share, 1) for share in shares] if parts == len(self.merged) else shares
@@ -246,6 +251,11 @@ class ScriptReplica:
         if self._session.judge_failure(differs=differs) is not None:
             self._session.fail(UserError(reason), differs=differs)
             await self.ended()
+
+    async def leave_for_memory(self) -> None:
+        """Leave the run at once, because the script has run out of memory; see `Outcome`."""
+        with contextlib.suppress(ParamserverError):
+            await self._session.say_goodbye(TryAgain("it lacks memory"), "out_of_memory")
 
     async def boundary(self, *, checkpoint: bool = False, place: Place = "step") -> bool:
         """Let workers join or leave, and handle requests to save or stop.

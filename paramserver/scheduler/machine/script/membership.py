@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
-from paramserver.errors import SlicesLost, UserError
+from paramserver.errors import SlicesLost, UserError, WorkersOutOfMemory
 from paramserver.scheduler.dispatch.replicas import PATIENCE
 from paramserver.scheduler.machine.script import succession
 from paramserver.scheduler.machine.script.run import ScriptRun
@@ -29,7 +29,7 @@ from paramserver.scheduler.state.records import MetricSums, Worker
 
 MAX_METRIC = 1e200
 """A metric of a larger magnitude counts as infinite, so that the scheduler's sums stay finite."""
-_WITHDRAWALS = ("left", "behind", "deferred", "turned_away")
+_WITHDRAWALS = ("left", "behind", "out_of_memory", "deferred", "turned_away")
 """The outcomes of a worker that has only a preview. None of them ends the attempt."""
 
 
@@ -125,6 +125,12 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: ReplicaProgress, now
     elif progress.outcome == "behind":
         group.behind.append(peer.name)
         run.evict(peer, "it starts its script again for the next epoch", now, cause="restarting")
+    elif progress.outcome == "out_of_memory":
+        if (
+            progress.examples
+        ):  # otherwise the worker's device is the likely cause, and not the batch
+            group.out_of_memory_at = progress.step
+        run.evict(peer, progress.reason, now, cause="out_of_memory")
     elif progress.outcome in ("deferred", "turned_away"):
         group.has_rejected = True
         run.evict(peer, progress.reason, now, cause="not_admitted")
@@ -213,7 +219,10 @@ def follow_workers(run: ScriptRun, now: float) -> None:
         run.finish("stopped", now)
     elif (error := workers.fatal_errors.get(oldest)) is not None:
         run.fail(UserError(f"{oldest.name}: {error.reason}"), now)
-    elif oldest in workers.evicted and workers.evicted[oldest].cause == "restarting":
+    elif workers.has_left_for(oldest, "out_of_memory"):
+        group.lost = True
+        run.fail(WorkersOutOfMemory("the last worker with the script's state lacked memory"), now)
+    elif workers.has_left_for(oldest, "restarting"):
         _lose(run, f"{oldest.name} has saved the state, and {RESTARTING}", now)
     else:
         reason = workers.evicted.get(oldest, "evicted")

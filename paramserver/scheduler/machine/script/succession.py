@@ -40,7 +40,7 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
     if not group.progress[members[0]].skipped_setup:
         return members[0]
     if previous is not None:
-        _record_loss(run, now)
+        _record_loss(run, now, is_failure=not run.workers.has_left_for(previous, "out_of_memory"))
     for peer in members:
         if peer not in group.starts and not group.progress[peer].skipped_setup:
             run.journal.record_worker("promoted", peer.name, now)
@@ -48,7 +48,7 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
     return None
 
 
-def _record_loss(run: ScriptRun, now: float) -> None:
+def _record_loss(run: ScriptRun, now: float, *, is_failure: bool = True) -> None:
     """Begin a vacancy, or continue one whose successor was lost before it was confirmed."""
     vacancy = run.replicas.vacancy
     if vacancy is None:
@@ -63,7 +63,8 @@ def _record_loss(run: ScriptRun, now: float) -> None:
         return
     vacancy.since = now
     vacancy.survivor = None
-    vacancy.lost_successors += 1
+    if is_failure:
+        vacancy.lost_successors += 1
     if vacancy.lost_successors >= MAX_LOST_SUCCESSORS:
         give_up(run, f"{vacancy.lost_successors} successors have failed", now)
 

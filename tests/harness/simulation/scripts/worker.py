@@ -139,7 +139,7 @@ class WorkerProcess:
             return self._control.fail(ScriptEnd(error.exit_code, str(error)))
         try:
             self.member.script(self)
-        except (ParamserverError, SystemExit) as error:
+        except (ParamserverError, SystemExit, MemoryError) as error:
             code = self._control.conclude(error)
         else:
             code = self._control.conclude(None)
