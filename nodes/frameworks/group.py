@@ -18,11 +18,13 @@ from typing import Any, NoReturn, Protocol
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.memory import MemoryLimits
-from paramserver.base import Floats, Span
+from paramserver.base import Span
 from paramserver.errors import TryAgain
 from paramserver.scheduler.messages import Cursor as Cursor
 from paramserver.scheduler.messages import Place as Place
 from paramserver.scheduler.messages import Readiness as Readiness
+from paramserver.shard import Elements
+from paramserver.shard.reducer.messages import FloatType, Weighting
 from paramserver.training import StepSummary as StepSummary
 from paramserver.training import Total as Total
 
@@ -82,11 +84,19 @@ class Collective(Protocol):
             UserError: The oldest worker has begun a different collective.
         """
 
-    def send(self, index: int, array: Floats | None) -> None:
+    def weigh(self, weighting: Weighting) -> None:
+        """Give the current subtree's weights, by which the 16-bit totals are scaled before rounding.
+
+        Call this before the first 16-bit array is sent. If the subtree has all parts, scale and round
+        those arrays instead.
+        """
+
+    def send(self, index: int, array: Elements | None) -> None:
         """Start sending the current subtree's sum of array ``index``, without blocking.
 
         Any thread may call this method, at most once for each array and subtree. None stands for zeros.
-        The array is contiguous, and must stay unchanged until `next` has returned the result.
+        The array is contiguous, and is float32 or has its total's type. It belongs to the collective,
+        which may overwrite it, until `next` has returned the result.
         """
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
@@ -256,7 +266,13 @@ class Group(Protocol):
         """
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+        self,
+        label: str,
+        parts: int,
+        sizes: Sequence[int],
+        note: bytes = b"",
+        stream: str = "",
+        dtypes: Sequence[FloatType] = (),
     ) -> Collective:
         """Begin the next collective.
 
@@ -268,6 +284,7 @@ class Group(Protocol):
             note: This worker's entry in `Total.workers`.
             stream: If given, the arrays may be compressed, as the settings ask. The error is added
                 to the next collective with this name and these sizes. Otherwise, the sums are exact.
+            dtypes: The type of each array's total. By default, all are float32.
         """
 
     def report_step(self, summary: StepSummary) -> None:
@@ -323,7 +340,13 @@ class LocalGroup:
         return range(parts)
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+        self,
+        label: str,
+        parts: int,
+        sizes: Sequence[int],
+        note: bytes = b"",
+        stream: str = "",
+        dtypes: Sequence[FloatType] = (),
     ) -> Collective:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)
@@ -361,14 +384,17 @@ class LocalGroup:
 class _LocalCollective:
     def __init__(self, parts: int, arrays: int, note: bytes) -> None:
         self._next: Span | Total = Span(0, parts)
-        self._arrays: list[Floats | None] = [None] * arrays
+        self._arrays: list[Elements | None] = [None] * arrays
         self._note = note
 
     def next(self) -> Span | Total:
         return self._next
 
-    def send(self, index: int, array: Floats | None) -> None:
+    def weigh(self, weighting: Weighting) -> None:
+        raise AssertionError("the subtree has all parts")
+
+    def send(self, index: int, array: Elements | None) -> None:
         self._arrays[index] = array
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        self._next = Total(self._arrays, parts, {LocalGroup.name: self._note})
+        self._next = Total(self._arrays, parts, {LocalGroup.name: self._note}, is_borrowed=False)

@@ -51,6 +51,14 @@ if TYPE_CHECKING:
     )
     from paramserver.shard.reducer.chunks import check_gathered
     from paramserver.shard.reducer.payloads import compress, decompress, payload_size
+    from paramserver.shard.reducer.precision import (
+        STORAGE_TYPES,
+        Elements,
+        all_finite,
+        factor_of,
+        round_into,
+        widen,
+    )
     from paramserver.shard.reducer.service import Reducer
     from paramserver.shard.replication.replicator import ReplicationCounters, Replicator
     from paramserver.shard.rows.local import LocalRows

@@ -12,11 +12,15 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import numpy as np
+
 from nodes.frameworks.group import Collective, LocalGroup, Place, SaveState, Total
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.state import NUMPY, Generators
 from paramserver.base import Span
 from paramserver.errors import UserError
+from paramserver.shard import STORAGE_TYPES, Elements, factor_of, round_into, widen
+from paramserver.shard.reducer.messages import FloatType, Weighting
 
 
 class Threads:
@@ -119,11 +123,18 @@ class _Worker(LocalGroup):
             threads.live.append(name)
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+        self,
+        label: str,
+        parts: int,
+        sizes: Sequence[int],
+        note: bytes = b"",
+        stream: str = "",
+        dtypes: Sequence[FloatType] = (),
     ) -> Collective:
         self._number += 1
         shared = self._threads.collectives.setdefault(self._number, _Shared())
         shared.calls[self.name] = (label, parts, list(sizes)), note
+        shared.dtypes = dtypes
         shared.meets |= self._wants_meetings
         return _Collective(self, shared)
 
@@ -134,8 +145,19 @@ class _Shared:
     def __init__(self) -> None:
         self.calls: dict[str, tuple[tuple[str, int, list[int]], bytes]] = {}
         self.parts: dict[int, tuple[dict[int, Any], bytes]] = {}
+        self.dtypes: Sequence[FloatType] = ()
+        self.weightings: dict[int, Weighting] = {}
         self.total: Total | None = None
         self.meets = False
+
+    def add(self, index: int, terms: Sequence[Elements]) -> Elements:
+        """Return the total of an array, as a reducer would."""
+        total = np.asarray(sum(map(widen, terms)))
+        if not self.dtypes or self.dtypes[index] == "float32":
+            return total
+        out = np.empty(total.size, STORAGE_TYPES[self.dtypes[index]])
+        round_into(out, total, factor_of(self.weightings.values()) if self.weightings else None)
+        return out
 
 
 class _Collective:
@@ -163,6 +185,7 @@ class _Collective:
         if (expected := shared.calls[live[0]][0]) != self._call:
             raise UserError(f"the workers' scripts have diverged: {self._call} and {expected}")
         if len(live) == 1 and parts and not shared.parts:
+            shared.weightings.clear()
             return Span(0, parts)
         for part in range(parts):
             if part not in shared.parts and live[part % len(live)] == self._worker.name:
@@ -171,12 +194,15 @@ class _Collective:
             done = [shared.parts[part] for part in range(parts)]
             terms = [[own[i] for own, _ in done if i in own] for i in range(len(sizes))]
             shared.total = Total(
-                [sum(each) if each else None for each in terms],
+                [shared.add(i, each) if each else None for i, each in enumerate(terms)],
                 [data for _, data in done],
                 {name: shared.calls[name][1] for name in live},
             )
             self._threads.turn.notify_all()
         return shared.total
+
+    def weigh(self, weighting: Weighting) -> None:
+        self._shared.weightings[self._part] = weighting
 
     def send(self, index: int, array: Any) -> None:
         if array is not None:

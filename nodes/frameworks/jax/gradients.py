@@ -14,10 +14,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from nodes.frameworks.group import Collective
+from nodes.frameworks.group import Collective, Total
 from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
 from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeSum
 from paramserver.errors import UserError
+from paramserver.shard import STORAGE_TYPES
+from paramserver.shard.reducer.messages import FloatType
 
 FLOAT_TYPES = ("float32", "bfloat16", "float16")
 """The types of gradient that float32 represents exactly."""
@@ -42,15 +44,23 @@ def _flatten(leaf: Any, factor: Any) -> Any:
     return leaf.astype(jnp.float32).reshape(-1) * factor
 
 
+@partial(jax.jit, static_argnums=2)
+def _scale(array: Any, factor: Any, dtype: str) -> Any:
+    # The sign of a zero would depend on where the microbatches without a gradient were added.
+    return jnp.where(array == 0, 0, array * factor).astype(dtype)
+
+
 @partial(jax.jit, static_argnums=0)
 def _unflatten(leaves: Any, arrays: list[Any], scale: Any) -> list[Any]:
-    # The sign of a zero would depend on where the microbatches without a gradient were added.
-    return [
-        jnp.zeros(shape, dtype)
-        if array is None
-        else jnp.where(array == 0, 0, array * scale).reshape(shape).astype(dtype)
-        for (shape, dtype), array in zip(leaves, arrays, strict=True)
-    ]
+    grads = []
+    for (shape, dtype), array in zip(leaves, arrays, strict=True):
+        if array is None:
+            grads.append(jnp.zeros(shape, dtype))
+        elif dtype == jnp.float32:
+            grads.append(_scale(array, scale, "float32").reshape(shape))
+        else:  # without the copy, the result could share a borrowed array's memory
+            grads.append(jnp.copy(array.view(dtype)).reshape(shape))
+    return grads
 
 
 class JaxGradients:
@@ -66,6 +76,7 @@ class JaxGradients:
     """
 
     sizes: Sequence[int]
+    dtypes: Sequence[FloatType]
     expects_overflow = False
 
     def __init__(
@@ -73,6 +84,7 @@ class JaxGradients:
     ) -> None:
         self._changes, self.structure, self._stays_on_device = changes, structure, stays_on_device
         self.sizes = [int(np.prod(shape)) for shape, _ in structure.leaves] if structure else []
+        self.dtypes = [dtype.name for _, dtype in structure.leaves] if structure else []
         self.result: tuple[Any, Any] | None = None
         self._copying: list[tuple[Collective, int, Any]] = []
 
@@ -122,9 +134,20 @@ class JaxGradients:
         for index in range(len(self.sizes)):
             sums.add(index, self._take(index) if self._fresh else None)
         for collective, index, array in self._copying:
-            collective.send(index, np.asarray(array))
+            on_host = np.asarray(array)
+            collective.send(index, on_host.view(STORAGE_TYPES[array.dtype.name]))
         self._fresh, self._copying = [], []
         return microbatch.examples, self._aux if microbatch.weight else None, changed
+
+    def widen(self, array: Any) -> Any:
+        """Return the array, which has become float32 with its microbatch's factor."""
+        return array
+
+    def round(self, index: int, array: Any, factor: float | None) -> Any:
+        """See `Gradients.round`."""
+        if factor is None:
+            return array.astype(self.dtypes[index])
+        return _scale(array, np.float32(factor), self.dtypes[index])
 
     def offload(self, array: Any) -> Callable[[], Any]:
         """Copy a partial sum to the host, and return a function that brings it back to its device."""
@@ -136,17 +159,23 @@ class JaxGradients:
         if array is None or self._stays_on_device:
             collective.send(index, array)
         else:
+            if array.dtype != self.dtypes[index]:
+                # Rounding loses nothing for one microbatch whose factor is a power of two.
+                rounded = self.round(index, array, None)
+                if jnp.array_equal(rounded, array):
+                    array = rounded
             array.copy_to_host_async()
             self._copying.append((collective, index, array))
 
-    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+    def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """Store the step's gradient in `result`, and merge all microbatches' changes to variables."""
+        assert loss_scale == 1, "a JAX script scales its own loss"
         examples, auxes, changes = zip(*trees, strict=True)
         self._changes.apply(changes, examples)
         if self.structure is None:
             return
-        # The arrays are only borrowed, so the device must have read them before this method returns.
-        leaves = _unflatten(self.structure.leaves, list(arrays), np.float32(scale))
+        # The arrays may be borrowed, so the device must have read them before this method returns.
+        leaves = _unflatten(self.structure.leaves, list(total.arrays), np.float32(scale))
         grads = self.structure.grads.unflatten([leaf.block_until_ready() for leaf in leaves])
         weights = [count for count, aux in zip(examples, auxes, strict=True) if aux is not None]
         columns = zip(*(aux for aux in auxes if aux is not None), strict=True)

@@ -12,7 +12,6 @@ import math
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,6 +27,7 @@ from nodes.frameworks.loop.rounds import LocalRounds
 from nodes.frameworks.loop.sums import (
     Gradients,
     Microbatch,
+    SubtreeSender,
     SubtreeSum,
     checked_weight,
     weighted_means,
@@ -36,7 +36,8 @@ from nodes.frameworks.loop.workers import next_work
 from nodes.frameworks.state import decode, encode
 from paramserver.base import Span, to_scalar
 from paramserver.errors import NotReady, UserError
-from paramserver_kernels.engine.magnitude import is_finite
+from paramserver.shard import all_finite, factor_of
+from paramserver.shard.reducer.messages import Weighting
 
 Count = Callable[[Any], Sequence[float]]
 """Maps a collated microbatch to some numbers, such as that of its tokens."""
@@ -55,6 +56,7 @@ class _Record(NamedTuple):
     weight: float
     means: float
     sums: float
+    is_sum: bool
     metrics: dict[str, tuple[float, float]]
     calls: int
     is_invalid: bool
@@ -164,6 +166,7 @@ class Batch:
         examples = sum(len(self._spans[i]) for i in own)
         # This factor scales a local step's sums up to the step's.
         whole = self.size / examples if rounds else 1.0
+        self._sum_factor = whole
         try:
             total, records = yield from self._reduce(place, history, parts, own, gradients)
             while self._needs_repeats(records) or self._backs_off(total, records):
@@ -174,12 +177,10 @@ class Batch:
                 total, records = yield from self._reduce(place, history, parts, own, gradients)
             counted = [record for record in records if record.calls] or records
             weight = sum(record.weight for record in counted)
-            unit = self.size * history.unit
-            scale = (
-                unit / weight if weight and not any(record.sums for record in records) else whole
-            )
+            unit = 0.0 if any(record.is_sum for record in records) else self.size * history.unit
+            scale = factor_of([Weighting(unit, [record.weight for record in counted])], whole)
             has_overflow = self._has_mixed_overflow(total, records)
-            gradients.apply(total.arrays, scale / scaling.factor, [one.tree for one in records])
+            gradients.apply(total, scale, scaling.factor, [one.tree for one in records])
             if has_overflow:
                 scaling.discard(self._step)
         finally:
@@ -263,7 +264,9 @@ class Batch:
             else:
                 compared = self._examples if self._compares_content else None
                 note = encode(note_examples(context, compared), script.framework)
-                collective = script.group.begin(label, parts, gradients.sizes, note, stream)
+                collective = script.group.begin(
+                    label, parts, gradients.sizes, note, stream, gradients.dtypes
+                )
             total = yield from self._compute(collective, history, parts, own, gradients)
             if len(set(total.workers.values())) > 1:
                 notes = {name: decode(one, script.framework) for name, one in total.workers.items()}
@@ -325,8 +328,14 @@ class Batch:
                 context.splitter.pieces_to_compute(self._step, self._spans[i], self.sizes)
                 for i in indices[work.start : work.stop]
             ]
-            send = partial(gradients.send, collective)
-            sums = SubtreeSum(sum(map(len, pieces)), len(gradients.sizes), send, gradients.offload)
+            sender = SubtreeSender(
+                collective,
+                gradients,
+                is_only=len(work) == len(indices),
+                sum_factor=self._sum_factor,
+                may_round=context.splitter.follows_workers,
+            )
+            sums = SubtreeSum(sum(map(len, pieces)), gradients, sender.send)
             notes = []
             for own in pieces:
                 records = []
@@ -334,6 +343,7 @@ class Batch:
                     done = self._body.microbatch(
                         part, unit=self.size * history.unit, expected_calls=expected_calls
                     )
+                    sender.microbatches.append(done)
                     tree = yield from self._body.execute(
                         self._body.load(part), done, sums, gradients
                     )
@@ -382,7 +392,12 @@ class _OnDevice:
 
     def next(self) -> Span | Total:
         work = self._collective.next()
-        return work._replace(arrays=self._arrays) if isinstance(work, Total) else work
+        if isinstance(work, Total):
+            return work._replace(arrays=self._arrays, is_borrowed=False)
+        return work
+
+    def weigh(self, weighting: Weighting) -> None:
+        self._collective.weigh(weighting)
 
     def send(self, index: int, array: Any) -> None:
         self._arrays[index] = array
@@ -400,8 +415,18 @@ def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
     # If this worker has taken over from one that died, that one may have sent an array too early.
     is_invalid = done.is_invalid or done.calls > done.expected_calls > 0
     losses = float(done.means), float(done.sums)
-    return (weight, *losses, metrics, done.calls, is_invalid, done.needs_repeats, tree, output)
+    return (
+        weight,
+        *losses,
+        done.is_sum,
+        metrics,
+        done.calls,
+        is_invalid,
+        done.needs_repeats,
+        tree,
+        output,
+    )
 
 
 def _is_finite(total: Total) -> bool:
-    return all(array is None or is_finite(array) for array in total.arrays)
+    return all(array is None or all_finite(array) for array in total.arrays)

@@ -141,5 +141,5 @@ class Body:
     ) -> Generator[Any, None, Any]:
         """Execute a probe, and pass each array of its gradient to ``send``; see `execute`."""
         with contextlib.closing(self.context.new_gradients()) as gradients:
-            sums = SubtreeSum(1, len(gradients.sizes), send, gradients.offload)
+            sums = SubtreeSum(1, gradients, send)
             return (yield from self.execute(loaded, probe, sums, gradients))

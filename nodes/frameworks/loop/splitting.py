@@ -74,6 +74,14 @@ class StepSplitter:
         """The number at which a split check has fixed the microbatches, unless the user has."""
         return None if self.is_fixed else self._phase.microbatches
 
+    @property
+    def follows_workers(self) -> bool:
+        """True if the microbatches depend on the workers, so that the total's last bits do too."""
+        is_rehearsal = self._script.rehearsal is not None
+        return not (
+            self.is_fixed or self._checked_microbatches or self.keeps_batches_whole or is_rehearsal
+        )
+
     def freeze(self) -> int:
         """Keep the number of microbatches from following that of the workers, and return it."""
         if self._phase.microbatches is None:

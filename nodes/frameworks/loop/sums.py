@@ -7,8 +7,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from nodes.frameworks.group import Collective
+from nodes.frameworks.group import Collective, Total
 from paramserver.errors import UserError
+from paramserver.shard import factor_of
+from paramserver.shard.reducer.messages import FloatType, Weighting
 
 
 class SubtreeSum:
@@ -20,30 +22,27 @@ class SubtreeSum:
 
     Only the top of a stack stays on the device, and the rest waits on the host. Together with the
     current microbatch's gradient, the device thus holds two copies, for any number of microbatches.
+    A 16-bit array is widened to float32 only when another is added to it.
 
     Args:
         microbatches: The number of microbatches.
-        arrays: The number of arrays in a gradient.
+        gradients: Widens and offloads the arrays.
         send: Called with the index and the sum of each array.
-        offload: See `Gradients.offload`.
     """
 
     def __init__(
-        self,
-        microbatches: int,
-        arrays: int,
-        send: Callable[[int, Any], None],
-        offload: Callable[[Any], Callable[[], Any]],
+        self, microbatches: int, gradients: Gradients, send: Callable[[int, Any], None]
     ) -> None:
-        self._microbatches, self._send = microbatches, send
-        self._offload = offload
-        self._stacks: list[list[Any]] = [[] for _ in range(arrays)]
-        self._added = [0] * arrays
+        self._microbatches = microbatches
+        self._gradients = gradients
+        self._send = send
+        self._stacks: list[list[Any]] = [[] for _ in gradients.sizes]
+        self._added = [0] * len(gradients.sizes)
 
     def add(self, index: int, array: Any) -> None:
         """Add the next microbatch's gradient array ``index``, and send the sum after the last one.
 
-        ``array`` is float32, and may be overwritten. None stands for zeros.
+        ``array`` is float32 or has its total's type, and may be overwritten. None stands for zeros.
         """
         stack = self._stacks[index]
         added = self._added[index] = self._added[index] + 1
@@ -55,14 +54,76 @@ class SubtreeSum:
                 if callable(left):
                     left = left()
                 if array is not None:
+                    left = self._gradients.widen(left)
                     left += array
                 array = left
         if is_last:
             self._send(index, array)
             return
         if stack and stack[-1] is not None and not callable(stack[-1]):
-            stack[-1] = self._offload(stack[-1])
+            stack[-1] = self._gradients.offload(stack[-1])
         stack.append(array)
+
+
+class SubtreeSender:
+    """Passes a subtree's sums to a collective, so that each 16-bit total is scaled and rounded once.
+
+    The reducers do that, with the weights of all subtrees. If this subtree is the only one, its sums
+    are the totals, and it happens here, on the device.
+
+    Args:
+        collective: Receives the sums.
+        gradients: Rounds them, and moves them to the host.
+        is_only: True if the subtree has all parts of the collective.
+        sum_factor: The step's factor if a loss is a sum.
+        may_round: True if bfloat16 sums may be rounded for their way to the reducers. Sums for
+            float16 never are, since they might overflow or vanish where the total does not.
+
+    Attributes:
+        microbatches: The subtree's microbatches. Append each before it is computed.
+    """
+
+    def __init__(
+        self,
+        collective: Collective,
+        gradients: Gradients,
+        *,
+        is_only: bool,
+        sum_factor: float,
+        may_round: bool,
+    ) -> None:
+        self._collective = collective
+        self._gradients = gradients
+        self._is_only = is_only
+        self._sum_factor = sum_factor
+        self._may_round = may_round
+        self._weighting: Weighting | None = None
+        self.microbatches: list[Microbatch] = []
+
+    def send(self, index: int, array: Any) -> None:
+        """Send the subtree's sum of array ``index``. None stands for zeros."""
+        gradients = self._gradients
+        dtype = gradients.dtypes[index]
+        if dtype != "float32":
+            weighting = self._weigh()
+            if array is not None and self._is_only:
+                array = gradients.round(index, array, factor_of([weighting], self._sum_factor))
+            elif array is not None and self._may_round and dtype == "bfloat16":
+                array = gradients.round(index, array, None)
+        gradients.send(self._collective, index, array)
+
+    def _weigh(self) -> Weighting:
+        """Return the subtree's weighting. The first call may have to read a weight from the device."""
+        if self._weighting is None:
+            last = self.microbatches[-1]
+            last.read_weights()
+            unit = 0.0 if any(one.is_sum for one in self.microbatches) else last.unit
+            self._weighting = Weighting(
+                unit, [one.weight for one in self.microbatches if one.weight]
+            )
+            if not self._is_only:
+                self._collective.weigh(self._weighting)
+        return self._weighting
 
 
 @dataclass(slots=True)
@@ -149,8 +210,8 @@ class Microbatch:
     def read_weights(self) -> None:
         """Validate the weights that the script has passed with its losses, and set `weight`.
 
-        Call this after the loop's body. Reading a weight may wait for the device, which would delay
-        the backward pass if it happened earlier.
+        Call this after the loop's body, and earlier only if necessary. Reading a weight may wait for
+        the device, which delays the backward pass.
 
         Raises:
             UserError: A weight is invalid, or two losses have different weights.
@@ -181,10 +242,12 @@ class Gradients(Protocol):
 
     Attributes:
         sizes: The number of elements of each array, in about the order in which they are finished.
+        dtypes: The type of each array's total.
         expects_overflow: True if the script handles gradients that are not finite, as GradScaler does.
     """
 
     sizes: Sequence[int]
+    dtypes: Sequence[FloatType]
     expects_overflow: bool
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
@@ -203,15 +266,22 @@ class Gradients(Protocol):
             UserError: The body did something that the other workers cannot reproduce.
         """
 
+    def widen(self, array: Any) -> Any:
+        """Return an array as float32, without a copy if it has that type."""
+
+    def round(self, index: int, array: Any, factor: float | None) -> Any:
+        """Return a sum in its total's type, as `round_into` computes it. It may be overwritten."""
+
     def offload(self, array: Any) -> Callable[[], Any]:
         """Copy a partial sum to the host, and return a function that brings it back to its device."""
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         """Move a finished array to the host, and pass it to `Collective.send` before `stop` returns."""
 
-    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
-        """Give the script the step's gradient, which is ``arrays`` times ``scale``.
+    def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
+        """Give the script the step's gradient. Only the float32 totals still lack the factor ``scale``.
 
+        All totals must be divided by ``loss_scale``, which is `LossScaling.factor`.
         ``trees`` has the result of `stop` for each of the step's microbatches, in order.
         """
 

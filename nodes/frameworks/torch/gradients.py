@@ -8,7 +8,6 @@ overlaps with the rest of the backward pass, as in DistributedDataParallel (Li e
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -16,16 +15,17 @@ from typing import Any
 import numpy as np
 import torch
 
-from nodes.frameworks.group import Collective
+from nodes.frameworks.group import Collective, Total
 from nodes.frameworks.loop import Microbatch, SubtreeSum
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers import Buffers
+from nodes.frameworks.torch.transfers import SLICE_SIZE, HostTransfers
 from paramserver.errors import UserError
+from paramserver.shard.reducer.messages import FloatType
 
 UNUSED, DENSE, SPARSE = range(3)
 """The kinds of gradient that a microbatch can give a parameter."""
-_ASYNCHRONOUS = ("cuda", "xpu")
-"""The devices whose copies are not waited for. Such copies have corrupted data on MPS."""
+_NARROW_TYPES: dict[Any, FloatType] = {torch.bfloat16: "bfloat16", torch.float16: "float16"}
 _ZERO = torch.zeros((), device="cpu")
 
 
@@ -51,13 +51,16 @@ class TorchGradients:
         self._flags = self._read_flags()
         self._parameters = [parameter for parameter in reversed(names) if parameter.requires_grad]
         self.sizes: Sequence[int] = [parameter.numel() for parameter in self._parameters]
+        self.dtypes: Sequence[FloatType] = [
+            _NARROW_TYPES.get(parameter.dtype, "float32") for parameter in self._parameters
+        ]
         self.expects_overflow = expects_overflow
         self._earlier = [parameter.grad for parameter in self._parameters]
         self._versions = [
             None if grad is None else internals.version_of(grad) for grad in self._earlier
         ]
         self._sent: list[Any] = [None] * len(self.sizes)
-        self._copying: deque[tuple[Any, Collective, int, Any]] = deque()
+        self._transfers = HostTransfers()
         self._microbatch: Microbatch | None = None
         self._sums: SubtreeSum | None = None
         buffers.begin()
@@ -106,7 +109,9 @@ class TorchGradients:
             self._microbatch.is_invalid = True
             return
         self._kinds[index] = SPARSE if grad.is_sparse else DENSE
-        array = grad.detach().to_dense().float().reshape(-1)
+        array = grad.detach().to_dense().reshape(-1)
+        if _NARROW_TYPES.get(array.dtype) != self.dtypes[index]:
+            array = array.float()
         weight = self._microbatch.weights[0]
         if isinstance(weight, torch.Tensor) and not self._microbatch.weight:
             # The weight is still unread, or zero. The gradient of a mean over nothing may be NaN.
@@ -147,51 +152,55 @@ class TorchGradients:
             if not self._kinds[index]:
                 sums.add(index, None)
         self._fresh = []
-        self._send_copied(wait=True)
+        self._transfers.finish()
         kinds = bytes(self._kinds) if microbatch.weight else bytes(len(self.sizes))
         return kinds, self._buffers.take_changes(microbatch)
 
+    def widen(self, array: Any) -> Any:
+        """See `Gradients.widen`."""
+        return array.float()
+
+    def round(self, index: int, array: Any, factor: float | None) -> Any:
+        """See `Gradients.round`."""
+        if factor is not None:
+            array.add_(0.0)  # see `apply`
+        if factor not in (None, 1):
+            # A device might round the factor to 16 bits, if the tensor had that type.
+            for piece in array.split(SLICE_SIZE):
+                piece.copy_(piece.float().mul_(factor))
+        return array.to(self._parameters[index].dtype)
+
     def offload(self, array: Any) -> Callable[[], Any]:
-        """Copy a partial sum to the host, and return a function that brings it back to its device."""
-        non_blocking = array.device.type in _ASYNCHRONOUS  # the stream keeps the copies in order
-        on_host = array.to("cpu", non_blocking=non_blocking)
-        return partial(on_host.to, array.device, non_blocking=non_blocking)
+        """See `Gradients.offload`."""
+        return self._transfers.offload(array)
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
-        """Pass a finished sum to the collective. From a GPU, it first goes to pinned memory."""
-        if array is not None and (self._stays_on_device or array.is_cpu):
-            self._sent[index] = (
-                array  # for `apply`; a GPU needs the memory for further microbatches
-            )
+        """Pass a finished sum to the collective, which leaves it on its device if no other needs it."""
         if array is None or self._stays_on_device:
             collective.send(index, array)
-        elif array.device.type in _ASYNCHRONOUS:
-            pinned = torch.empty_like(array, device="cpu", pin_memory=True)
-            pinned.copy_(array, non_blocking=True)
-            copied = torch.accelerator.current_stream(array.device).record_event()
-            self._copying.append((copied, collective, index, pinned))
-            self._send_copied(wait=False)
-        else:
-            collective.send(index, array.cpu().numpy())
+            return
+        if array.is_cpu and self.dtypes[index] == "float32":
+            self._sent[index] = array  # for `apply`
+        self._transfers.download(array, partial(collective.send, index))
 
-    def _send_copied(self, *, wait: bool) -> None:
-        while self._copying and (wait or self._copying[0][0].query()):
-            copied, collective, index, pinned = self._copying.popleft()
-            copied.synchronize()
-            collective.send(index, pinned.numpy())
-
-    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+    def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """Add the step's gradient to ``.grad`` of each parameter that some microbatch has used."""
         self._buffers.apply([changes for _, changes in trees])
         kinds = np.array([np.frombuffer(kinds, np.uint8) for kinds, _ in trees])
         for index in np.flatnonzero(kinds.any(axis=0)).tolist():
-            parameter, out = self._parameters[index], self._sent[index]
-            total = _to_device(
-                arrays[index] if self.sizes[index] else torch.zeros(0), parameter.device
-            )
-            # The tensor that was sent is free again. Adding zero turns -0.0 into 0.0, whose sign would
-            # otherwise depend on where the zeros of an unused parameter were added.
-            grad = torch.add(_ZERO, total, alpha=scale, out=out)
+            parameter = self._parameters[index]
+            array = total.arrays[index] if self.sizes[index] else torch.zeros(0)
+            grad = self._transfers.upload(array, parameter.device)
+            is_borrowed = total.is_borrowed and grad.is_cpu
+            if self.dtypes[index] == "float32":
+                # The tensor that was sent is free again. Adding zero turns -0.0 into 0.0, whose sign
+                # would otherwise depend on where the zeros of an unused parameter were added.
+                out = self._sent[index] if is_borrowed else grad
+                grad = torch.add(_ZERO, grad, alpha=scale / loss_scale, out=out)
+            elif is_borrowed:
+                grad = grad / loss_scale
+            elif loss_scale != 1:
+                grad /= loss_scale
             grad = grad.view(parameter.shape)
             if DENSE not in kinds[:, index]:
                 grad = grad.to(parameter.dtype).to_sparse(1)
@@ -205,11 +214,3 @@ class TorchGradients:
         """Drop the partial sums."""
         self._sent, self._fresh, self._earlier = [], [], []
         self._microbatch = self._sums = None
-
-
-def _to_device(array: Any, device: Any) -> Any:
-    """Return a total on a device. Its transfer overlaps with pinning the next one."""
-    total = torch.from_numpy(array) if isinstance(array, np.ndarray) else array
-    if total.is_cpu and device.type in _ASYNCHRONOUS:
-        return total.pin_memory().to(device, non_blocking=True)
-    return total.to(device)

@@ -25,6 +25,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from nodes.frameworks.description import Description
+from nodes.frameworks.group import Total
 from nodes.frameworks.loop import Microbatch, SubtreeSum
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import ScriptConfig
@@ -289,10 +290,10 @@ class GradientsWithRows(TorchGradients):
         dense, rows = super().stop(microbatch, sums), self._tables.stop()
         return dense, rows if microbatch.weight else {}
 
-    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
+    def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """See `TorchGradients.apply`."""
-        super().apply(arrays, scale, [dense for dense, _ in trees])
-        self._tables.apply([rows for _, rows in trees], scale, self._scaler)
+        super().apply(total, scale, loss_scale, [dense for dense, _ in trees])
+        self._tables.apply([rows for _, rows in trees], scale / loss_scale, self._scaler)
         if self._scaler is not None:
             self._tables.report_overflow(self._optimizers)
 

@@ -28,6 +28,8 @@ from nodes.frameworks.worker.peer import WorkerPeer
 from paramserver.base import Floats, Span
 from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import NotReady, RunEnded, TryAgain, UserError
+from paramserver.shard import Elements
+from paramserver.shard.reducer.messages import FloatType, Weighting
 from paramserver.training import Collective, ScriptReplica, StepSummary, Total
 
 T = TypeVar("T")
@@ -278,12 +280,18 @@ class ClusterGroup:
         self._call(partial(self._replica.saved, file))
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+        self,
+        label: str,
+        parts: int,
+        sizes: Sequence[int],
+        note: bytes = b"",
+        stream: str = "",
+        dtypes: Sequence[FloatType] = (),
     ) -> ClusterGroup:
         """See `Group.begin`."""
 
         def begin() -> None:
-            self._collective = self._replica.begin(label, parts, sizes, note, stream)
+            self._collective = self._replica.begin(label, parts, sizes, note, stream, dtypes)
 
         self._post(begin, wake=False)
         return self
@@ -292,7 +300,11 @@ class ClusterGroup:
         """See `Collective.next`."""
         return self._call(lambda: self._collective.next())
 
-    def send(self, index: int, array: Floats | None) -> None:
+    def weigh(self, weighting: Weighting) -> None:
+        """See `Collective.weigh`."""
+        self._post(lambda: self._collective.weigh(weighting), wake=False)
+
+    def send(self, index: int, array: Elements | None) -> None:
         """See `Collective.send`."""
         self._unsent += 0 if array is None else array.size
         self._post(lambda: self._collective.send(index, array), wake=self._unsent >= WAKE_SIZE)

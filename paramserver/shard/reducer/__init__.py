@@ -5,6 +5,7 @@ It keeps nothing durable: after any change of the run's reducers, the workers se
     messages   the requests of workers
     chunks     the open sums and the last totals of one run; no I/O
     payloads   the bytes of a compressed chunk
+    precision  the 16-bit types, and how a total is rounded to them
     service    the request handlers
 
 The protocol is described in docs/concepts/scripts.md.

@@ -9,6 +9,9 @@ restored the total. The members are the workers that every check-in lists as liv
   total, and the reducer dies before B does. B sends its parts to the next reducer, and recomputes those
   of a dead worker C with other dropout masks. That sum is never served, because the chunk also waits
   for A, which checks in with the first total.
+
+A check-in also says which totals of its own collective the worker has. When a chunk closes, the reducer
+drops those that all members have, so it holds only a few chunks of a large collective at a time.
 """
 
 from __future__ import annotations
@@ -26,13 +29,16 @@ from paramserver.errors import BadMessage, OutOfMemory, UserError
 from paramserver.rpc import size_class
 from paramserver.shard.dense.sums import HeldBody
 from paramserver.shard.memory import ArrayPool
-from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES, ChunkRef, frame
+from paramserver.shard.reducer.messages import MAX_GATHERED_BYTES, ChunkRef, Weighting, frame
+from paramserver.shard.reducer.precision import STORAGE_TYPES, factor_of, round_into, widen
 
 Values = npt.NDArray[Any]
-"""A chunk's float32 elements, its gathered bytes, or the payload of its compressed total."""
+"""A chunk's elements, its gathered bytes, or the bytes of its total."""
 
 REQUEST_BYTES = 1024
 """The memory that a stored request is assumed to take beside its body."""
+BLOCK_SIZE = 1 << 16
+"""The elements that are converted at once, so that intermediate results stay in a core's cache."""
 
 
 class ChunkSum(NamedTuple):
@@ -54,20 +60,27 @@ class ChunkSum(NamedTuple):
 class Addition(NamedTuple):
     """A queued operation that writes the sum of one or two ``operands`` to ``out``.
 
-    The caller releases the operands after `run`.
+    A single operand is multiplied by ``factor``, if given, and rounded to the type of ``out``. The
+    caller releases the operands after `run`.
     """
 
     out: Values
     operands: tuple[ChunkSum, ...]
+    factor: float | None = None
 
     def run(self) -> None:
         """Do the arithmetic; any thread may call this. NaN and infinity pass through."""
-        first, *second = (term.values for term in self.operands if term.values is not None)
+        terms = [term.values for term in self.operands if term.values is not None]
+        converts = any(array.dtype != np.float32 for array in (self.out, *terms))
+        step = BLOCK_SIZE if converts else self.out.size
         with np.errstate(all="ignore"):
-            if second:
-                np.add(first, second[0], out=self.out)
-            else:
-                self.out[:] = first
+            for start in range(0, self.out.size, step):
+                block = slice(start, start + step)
+                first, *second = (widen(term[block]) for term in terms)
+                if second:
+                    np.add(first, second[0], out=self.out[block])
+                else:
+                    round_into(self.out[block], first, self.factor)
 
 
 @dataclass(eq=False, slots=True)
@@ -78,6 +91,8 @@ class ReducedChunk:
         size: The number of elements; 0 if the chunk gathers bytes.
         parts: The number of parts; 0 until the first contribution.
         tree: The sums of the parts that have arrived.
+        weightings: The weighting of each contribution in ``tree`` that has one, by its first part.
+        first_lacking: The least `AwaitTotal.first_lacking` of all check-ins.
         members: The ranks that every check-in has listed; None until the first.
         notes: The note of each rank that has checked in.
         restored: The total that each rank has restored.
@@ -90,6 +105,8 @@ class ReducedChunk:
     size: int
     parts: int = 0
     tree: SumTree[ChunkSum] = field(default_factory=SumTree)
+    weightings: dict[int, Weighting] = field(default_factory=dict)
+    first_lacking: float = np.inf
     members: set[int] | None = None
     notes: dict[int, bytes] = field(default_factory=dict)
     restored: dict[int, ChunkSum] = field(default_factory=dict)
@@ -112,6 +129,8 @@ class ReducedChunk:
         """
         for replaced in self.tree.remove_within(span):
             replaced.release()
+        for part in [part for part in self.weightings if span.start <= part < span.stop]:
+            del self.weightings[part]
         start = self.tree.add(span, new, self.parts, partial(self._combine, spare=spare))
         if not may_borrow or self.tree.covers(Span(0, self.parts)):
             self.tree.sums[start] = self.own(self.tree.sums[start], spare)
@@ -141,7 +160,7 @@ class ReducedChunk:
         self.additions.append(Addition(spare, (term,)))
         return ChunkSum(spare)
 
-    def close(self) -> bool:
+    def close(self, ref: ChunkRef) -> bool:
         """Set the chunk's `total` if the chunk is complete; return True if this call has set it.
 
         The chunk is complete once every live worker has checked in, and either all parts have arrived
@@ -158,6 +177,12 @@ class ReducedChunk:
             if not self.size:
                 notes = np.frombuffer(frame(self.notes[rank] for rank in members), np.uint8)
                 self.total = self._combine(self.total, ChunkSum(notes), None)
+            elif ref.dtype != "float32" and self.total.values is not None:
+                factor = factor_of(self.weightings.values()) if self.weightings else None
+                # A codec takes float32, and the workers round what they have decoded.
+                out = np.empty(self.size, STORAGE_TYPES["float32" if ref.codec else ref.dtype])
+                self.additions.append(Addition(out, (self.total,), factor))
+                self.total = ChunkSum(out)
         else:
             return False
         self.clear()
@@ -168,12 +193,14 @@ class ReducedChunk:
         for term in self.tree.sums.values():
             term.release()
         self.tree, self.notes, self.restored = SumTree(), {}, {}
+        self.weightings = {}
 
     def measure(self) -> int:
         """Return the bytes that the chunk holds."""
         terms = [*self.tree.sums.values(), *self.restored.values()]
         terms += [self.total] if self.total is not None else []
         held = sum([term.values.nbytes for term in terms if term.values is not None])
+        held += sum([32 * len(one.weights) for one in self.weightings.values()])
         requests = 1 + len(terms) + len(self.notes)
         return held + sum(map(len, self.notes.values())) + REQUEST_BYTES * requests
 
@@ -192,6 +219,7 @@ class Reduction:
 
     def __init__(self, limit: int) -> None:
         self.oldest = 0
+        self._first_needed = 0.0  # all members have the earlier chunks of elements of `oldest`
         self._limit, self._memory = limit, 0
         self._chunks: dict[tuple[int, int, int], ReducedChunk] = {}
         self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
@@ -200,19 +228,20 @@ class Reduction:
     def chunk(self, ref: ChunkRef, arriving: int) -> ReducedChunk | None:
         """Find or create the chunk ``ref``, and check that ``arriving`` more bytes fit in memory.
 
-        The result is None if the chunk belongs to an old collective that has been dropped.
+        The result is None if the chunk has been dropped, because all members have its total.
 
         Raises:
             BadMessage: Another request gave the chunk a different size.
             OutOfMemory: The request does not fit.
         """
-        if ref.collective < self.oldest:
+        if self._is_dropped(ref.collective, ref.number):
             return None
         chunk = self._chunks.get(key := (ref.collective, ref.signature, ref.number))
         chunk = chunk or ReducedChunk(ref.size)
         if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
             raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")
-        arriving = 4 * ref.size if ref.codec and arriving else arriving
+        if arriving:
+            arriving = max(arriving, 4 * ref.size)  # a sum is float32, whatever the body's form
         if chunk.total is None and self._memory + arriving > self._limit:
             raise OutOfMemory(
                 f"a shard needs more than {self._limit:,} bytes to add the gradients: raise "
@@ -221,7 +250,14 @@ class Reduction:
         self._chunks[key] = chunk
         return chunk
 
-    def contribute(self, chunk: ReducedChunk, span: Span, parts: int, term: ChunkSum) -> None:
+    def contribute(
+        self,
+        chunk: ReducedChunk,
+        span: Span,
+        parts: int,
+        term: ChunkSum,
+        weighting: Weighting | None = None,
+    ) -> None:
         """Add a subtree's sum to an open chunk, unless it is a duplicate.
 
         Raises:
@@ -236,6 +272,8 @@ class Reduction:
             if term.body is not None:
                 term.body.acquire()
             chunk.add(span, term, spare, may_borrow=may_borrow)
+            if weighting is not None:
+                chunk.weightings[span.start] = weighting
 
     def restore(self, chunk: ReducedChunk, rank: int, total: ChunkSum) -> None:
         """Store the chunk's total that worker ``rank`` received before the reducers changed.
@@ -253,12 +291,15 @@ class Reduction:
         return self._pool.empty(size_class(4 * size) // 4)[:size] if size else None
 
     @staticmethod
-    def check_in(chunk: ReducedChunk, rank: int, live: list[int], note: bytes) -> None:
+    def check_in(
+        chunk: ReducedChunk, rank: int, live: list[int], note: bytes, first_lacking: int = 0
+    ) -> None:
         """Record that worker ``rank`` has reached a chunk, which closes only once all workers have.
 
         ``live`` lists the workers that it believes to be alive; the chunk stops waiting for any others.
         """
         chunk.notes[rank] = note
+        chunk.first_lacking = min(chunk.first_lacking, first_lacking)
         chunk.members = set(live) if chunk.members is None else chunk.members.intersection(live)
 
     def record_label(self, ref: ChunkRef, rank: int, label: str) -> None:
@@ -277,18 +318,32 @@ class Reduction:
     def settle(self, ref: ChunkRef, chunk: ReducedChunk) -> None:
         """Close a chunk if it is now complete, and update the count of used memory.
 
-        Call this after each request that changes the chunk. Closing it frees all earlier collectives.
+        Call this after each request that changes the chunk. Closing it frees what all members have.
         """
-        if chunk.close() and ref.collective > self.oldest:
-            self.drop_before(ref.collective)
+        has_closed = chunk.close(ref)
         memory = chunk.measure()
-        self._memory, chunk.memory = self._memory + memory - chunk.memory, memory
+        self._memory += memory - chunk.memory
+        chunk.memory = memory
+        if has_closed and ref.collective > self.oldest:
+            self.drop_before(ref.collective)
+        if has_closed and chunk.first_lacking > self._first_needed:
+            self._first_needed = chunk.first_lacking
+            self._drop()
 
     def drop_before(self, collective: int) -> None:
         """Free the chunks of all collectives whose number is below ``collective``."""
         self.oldest = collective
         self._labels = {key: one for key, one in self._labels.items() if key[0] >= collective}
-        for key in [key for key in self._chunks if key[0] < collective]:
+        self._first_needed = 1
+        self._drop()
+
+    def _is_dropped(self, collective: int, number: int) -> bool:
+        if collective == self.oldest:
+            return 0 < number < self._first_needed
+        return collective < self.oldest
+
+    def _drop(self) -> None:
+        for key in [key for key in self._chunks if self._is_dropped(key[0], key[2])]:
             chunk = self._chunks.pop(key)
             chunk.clear()
             self._memory -= chunk.memory

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -15,7 +15,7 @@ from paramserver.rpc import Count, RequestMessage, message
 from paramserver_kernels.codec import CodecName
 
 MAX_CHUNK_SIZE = 1 << 21
-"""The most float32 elements in a chunk (8 MiB)."""
+"""The most elements in a chunk (8 MiB of float32)."""
 MAX_GATHERED_BYTES = 64 << 20
 """The most bytes of parts and notes in one collective."""
 MAX_INLINE_BYTES = 256 << 10
@@ -26,6 +26,20 @@ _LENGTH = struct.Struct("<I")
 
 Rank = Annotated[int, Field(ge=0, lt=1 << 16)]
 Ranks = Annotated[list[Rank], Field(min_length=1, max_length=1 << 16)]
+FloatType = Literal["float32", "bfloat16", "float16"]
+_Weight = Annotated[float, Field(ge=0, le=1e300)]
+
+
+class Weighting(NamedTuple):
+    """How some microbatches count in a step, whose gradient is its sum times ``unit`` over all weights.
+
+    Attributes:
+        unit: The weight at which a microbatch's loss is not scaled, or 0 if a loss is a sum.
+        weights: The weight of each microbatch that has a loss.
+    """
+
+    unit: _Weight
+    weights: list[_Weight]
 
 
 class ChunkRef(NamedTuple):
@@ -36,9 +50,10 @@ class ChunkRef(NamedTuple):
         reducers_version: The version of the run's reducers in the sender's cluster map.
         collective: The collective's number. Numbers increase, but have gaps.
         signature: A hash of the collective's label, parts and sizes.
-        number: The chunk's position. Chunk 0 gathers bytes, and the others add float32 elements.
+        number: The chunk's position. Chunk 0 gathers bytes, and the others add elements.
         size: The number of elements; 0 in chunk 0.
         codec: If set, the chunk's bodies are compressed; see `paramserver.shard.reducer.payloads`.
+        dtype: The type of the total; see `paramserver.shard.reducer.precision`.
     """
 
     run: str
@@ -48,6 +63,7 @@ class ChunkRef(NamedTuple):
     number: Count
     size: Annotated[int, Field(ge=0, le=MAX_CHUNK_SIZE)]
     codec: CodecName | None = None
+    dtype: FloatType = "float32"
 
 
 @message(2400)
@@ -61,12 +77,16 @@ class Contribute(RequestMessage[Received]):
 
     The range is a subtree of the collective's ``parts`` parts, such as microbatches. The body has the
     sum, or is empty for zeros. In chunk 0, it has the parts' bytes instead, joined with `frame`.
+
+    The sum has the chunk's type or is float32, which its length tells. If the contributions to a 16-bit
+    chunk have a ``weighting``, the reducer scales the total before it rounds it.
     """
 
     chunk: ChunkRef
     start: Count
     stop: Count
     parts: Annotated[int, Field(gt=0, le=MAX_PARTS)]
+    weighting: Weighting | None = None
 
 
 @message(2402)
@@ -96,6 +116,8 @@ class AwaitTotal(RequestMessage[ChunkTotal]):
         live: The ranks that it does not know to be evicted, in order. The first is the oldest worker.
         room: The bytes of the buffer for the reply's body.
         label: In chunk 0, a description of the collective for error messages.
+        first_lacking: The worker has the totals from chunk 1 up to, but not including, this chunk.
+        checks_in: If False, the worker only waits for `ChunkTotal.oldest_label`.
     """
 
     chunk: ChunkRef
@@ -103,6 +125,8 @@ class AwaitTotal(RequestMessage[ChunkTotal]):
     live: Ranks
     room: Count
     label: Annotated[str, Field(max_length=MAX_LABEL_CHARS)] = ""
+    first_lacking: Count = 0
+    checks_in: bool = True
 
 
 @message(2404)

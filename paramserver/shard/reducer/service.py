@@ -39,6 +39,7 @@ from paramserver.shard.reducer.messages import (
     RestoreTotal,
 )
 from paramserver.shard.reducer.payloads import compress_total, decompress
+from paramserver.shard.reducer.precision import STORAGE_TYPES
 
 MAX_INLINE_SIZE = 1 << 19
 """The most elements of a chunk that is added on the event loop (about 0.2 ms)."""
@@ -100,16 +101,20 @@ class Reducer:
         if not body:
             return ChunkSum(None)
         codec = request.message.chunk.codec
+        dtype = STORAGE_TYPES[request.message.chunk.dtype]
+        is_encoded = codec or dtype != np.float32
         # A restored total is not decoded and encoded again, so that all workers get the same bytes.
-        if not size or (codec and isinstance(request.message, RestoreTotal)):
+        if not size or (is_encoded and isinstance(request.message, RestoreTotal)):
             return ChunkSum(np.frombuffer(bytes(body), np.uint8))
         if codec:
             decompress(codec, body, values := np.empty(size, np.float32))
             return ChunkSum(values)
-        if len(body) != 4 * size:
-            raise BadMessage(f"the body has {len(body)} bytes, expected {4 * size}")
+        if len(body) == 4 * size:
+            dtype = STORAGE_TYPES["float32"]
+        elif len(body) != dtype.itemsize * size:
+            raise BadMessage(f"the body has {len(body)} bytes, expected {dtype.itemsize * size}")
         held = HeldBody(self._bodies, size_class(len(body)), request.keep().release)
-        return ChunkSum(np.frombuffer(body, np.float32), held)
+        return ChunkSum(np.frombuffer(body, dtype), held)
 
     @handles(Contribute)
     def _contribute(self, request: Request[Contribute]) -> Response:
@@ -120,7 +125,7 @@ class Reducer:
         if chunk is not None and chunk.total is None:
             term = self._term(request)
             try:
-                reduction.contribute(chunk, span, message.parts, term)
+                reduction.contribute(chunk, span, message.parts, term, message.weighting)
             finally:
                 term.release()
                 self._settle(reduction, message.chunk, chunk)
@@ -147,7 +152,9 @@ class Reducer:
         if chunk is not None and chunk.total is None:
             if not ref.number:
                 reduction.record_label(ref, message.rank, message.label)
-            reduction.check_in(chunk, message.rank, message.live, bytes(request.body))
+            if message.checks_in:
+                note = bytes(request.body)
+                reduction.check_in(chunk, message.rank, message.live, note, message.first_lacking)
             self._settle(reduction, ref, chunk)
             if not ref.number and message.rank == message.live[0]:
                 self._changes.notify("0")  # others may be waiting in a different collective
@@ -213,7 +220,7 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
     """
     if chunk is None or (chunk.members is not None and message.rank not in chunk.members):
         raise Evicted("this worker was evicted, and the others have continued without it")
-    if chunk.total is None or not chunk.is_ready:
+    if chunk.total is None or not chunk.is_ready or not message.checks_in:
         return Response(
             ChunkTotal(None, b"", reduction.oldest_label(message.chunk, message.live[0]))
         )
@@ -223,6 +230,6 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
         chunk.total = ChunkSum(values := compress_total(message.chunk.codec, values))
     check_gathered(values.nbytes)
     if values.nbytes == message.room:
-        return Response(ChunkTotal(values.nbytes), [values.data.cast("B")])
+        return Response(ChunkTotal(values.nbytes), [values.view(np.uint8).data])
     inline = values.tobytes() if values.nbytes <= MAX_INLINE_BYTES else b""
     return Response(ChunkTotal(values.nbytes, inline))

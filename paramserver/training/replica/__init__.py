@@ -9,6 +9,7 @@
 - `main_role` and `skipped` find the steps whose work was lost with a main worker.
 - `layout` divides a collective into chunks, and its parts among the workers.
 - `collective` sends one collective's arrays to the shards, and receives their totals.
+- `totals` stores those totals, and limits the chunks that are in flight.
 
 The protocol is described in docs/concepts/scripts.md.
 """

@@ -4,6 +4,10 @@ Everything that a worker has sent is valid only under one version of the run's r
 changes, the worker cancels its requests and starts over. For each chunk, it then either contributes and
 waits again, or restores the total that it holds; see `paramserver.shard.reducer.chunks`.
 
+The script owns the totals of a large collective, and may clip them in place, so they cannot be restored
+afterward. A worker therefore checks in to chunk 0 of such a collective only when it has all other
+totals. Once that chunk has closed, no member needs them again. See `paramserver.training.replica.totals`.
+
 With compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps the
 error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.
 """
@@ -11,6 +15,7 @@ error of the encoding as a *residual*, and adds that to the same chunk of its ne
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import NamedTuple, TypeVar
@@ -22,20 +27,32 @@ from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, plu
 from paramserver.errors import BadMessage, UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
 from paramserver.scheduler.messages import CheckIn, ReplicaPlan, RoleNote
-from paramserver.shard import check_gathered, compress, decompress, payload_size
+from paramserver.shard import (
+    STORAGE_TYPES,
+    Elements,
+    check_gathered,
+    compress,
+    decompress,
+    payload_size,
+    round_into,
+    widen,
+)
 from paramserver.shard.reducer.messages import (
     MAX_CHUNK_SIZE,
     MAX_LABEL_CHARS,
     AwaitTotal,
     ChunkRef,
     Contribute,
+    FloatType,
     RestoreTotal,
+    Weighting,
     frame,
     unframe,
 )
 from paramserver.training.replica.interface import Total
 from paramserver.training.replica.layout import first_subtree, layout_of, parts_of
 from paramserver.training.replica.session import Session
+from paramserver.training.replica.totals import TotalWindow, bytes_of
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
 from paramserver_kernels.codec import Codec
 from paramserver_kernels.engine.magnitude import is_bounded
@@ -58,14 +75,25 @@ class Call(NamedTuple):
     label: str
     parts: int
     sizes: tuple[int, ...]
+    dtypes: tuple[FloatType, ...]
     note: bytes
     role: RoleNote
 
 
+class _Contribution(NamedTuple):
+    """One chunk of a subtree's sum, which a worker keeps until it has the chunk's total."""
+
+    subtree: Span
+    weighting: Weighting | None
+    body: Body
+
+
 @cache
-def _zeros() -> Floats:
+def _zeros(dtype: FloatType) -> Elements:
     """Return negative zeros. Unlike positive ones, adding them changes no bit of any number."""
-    return np.full(MAX_CHUNK_SIZE, -0.0, np.float32)
+    if dtype == "float32":
+        return np.full(MAX_CHUNK_SIZE, -0.0, np.float32)
+    return np.full(MAX_CHUNK_SIZE, 0x8000, np.uint16).view(STORAGE_TYPES[dtype])
 
 
 class Collective:
@@ -106,27 +134,35 @@ class Collective:
         lossy = session.spec.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
         self._residual, self._shares = residual, shares
-        self._session, self._plan, self._call, self._buffer = session, plan, call, buffer
+        self._session = session
+        self._plan = plan
+        self._call = call
         self._rank, self._live = plan.members.index(session.me), session.live(plan)
         self._is_alone = len(self._live) == 1
         self._previous = None if self._is_alone else previous
-        self._layout = layout_of(call.sizes, len(plan.members))
-        self._signature = xxhash.xxh3_64_intdigest(repr(call[1:4]).encode()) >> 1
+        self._layout = layout_of(call.sizes, call.dtypes, len(plan.members))
+        self._window = TotalWindow(self._layout, buffer)
+        self._signature = xxhash.xxh3_64_intdigest(repr(call[1:5]).encode()) >> 1
         self.offered = plan
         self._roles = {session.me: call.role}
         self._on_result = on_result
         self._computed: set[int] = set()
         self._subtree: Span | None = None
-        self._arrays: dict[int, Floats | None] = {}  # of the current subtree
+        self._arrays: dict[int, Elements | None] = {}  # of the current subtree
+        self._weighting: Weighting | None = None  # of the current subtree
         self._missing: list[int] = []  # for each chunk, the arrays that the subtree has yet to send
-        self._sent: list[tuple[int, Span, Body]] = []
-        self._totals: dict[int, Buffer] = {}  # by chunk; empty for zeros
+        self._sent: dict[int, list[_Contribution]] = {}  # by chunk
         self._result: Total | None = None
         self._has_overflowed = False
         self._version, self._addresses = -1, list[str]()
         self._uploads: list[asyncio.Task[None]] = []
-        self._polls: list[asyncio.Task[None]] = []
+        self._polls: dict[int, asyncio.Task[None]] = {}  # by chunk
+        self._poll_slots = asyncio.Semaphore(MAX_POLLS)
         self._upload_slots = asyncio.Semaphore(MAX_UPLOADS)
+        if self._window.is_large and self._unassigned() is None:
+            for chunk in range(len(self._layout.chunks)):
+                self._window.enqueue(chunk)
+        self._window.advance()
         self.follow()
 
     # The script's side
@@ -147,8 +183,11 @@ class Collective:
         if self._result is not None:
             session.set_activity("script")
             self._on_result(self._roles)
-            return self._result
+            result = self._result
+            self._result = result._replace(arrays=())  # so that the script can free them
+            return result
         self._subtree, self._arrays = self._unassigned(), {}
+        self._weighting = None
         self._missing = [len(pieces) for pieces in layout.pieces]
         session.set_activity("computing")
         assert self._subtree is not None
@@ -158,35 +197,56 @@ class Collective:
         own = parts_of(self._rank, self._shares, self._live, self._call.parts)
         return first_subtree((part for part in own if part not in self._computed), self._call.parts)
 
-    def send(self, index: int, array: Floats | None) -> None:
+    def weigh(self, weighting: Weighting) -> None:
+        """Give the current subtree's weights, by which the reducers scale the 16-bit totals.
+
+        Call this before the first 16-bit array is sent. A subtree that has all parts may reach no
+        reducer, so the caller scales and rounds its arrays instead.
+        """
+        self._weighting = weighting
+
+    def send(self, index: int, array: Elements | None) -> None:
         """Start sending the current subtree's sum of array ``index``. None stands for zeros.
 
-        The array is contiguous, and must stay unchanged until `next` has returned the result.
+        The array is contiguous, and is float32 or has its total's type. It belongs to the collective,
+        which may overwrite it, until `next` has returned the result.
         """
         size = self._call.sizes[index]
-        if array is not None and (array.dtype != np.float32 or array.size != size):
-            raise ValueError(f"array {index} must have {size} float32 elements")
+        dtype = self._call.dtypes[index]
         if self._subtree is None or index in self._arrays:
             raise ValueError(f"array {index} was sent twice, or outside a subtree")
-        arrays = self._arrays
-        arrays[index] = None if array is None else array.reshape(-1)
-        for chunk in () if self._is_alone else self._layout.chunks_of[index]:
+        if array is not None:
+            if array.dtype not in (np.float32, STORAGE_TYPES[dtype]) or array.size != size:
+                raise ValueError(f"array {index} must have {size} {dtype} elements")
+            array = array.reshape(-1)
+        self._arrays[index] = array
+        if self._is_alone or self._result is not None:
+            return
+        if array is not None and self._window.is_large:
+            self._window.offer(index, array)
+        for chunk in self._layout.chunks_of[index]:
             self._missing[chunk] -= 1
             if not self._missing[chunk]:
-                pieces = [(arrays[i], a, b) for i, a, b in self._layout.pieces[chunk]]
-                views = [_zeros()[: b - a] if one is None else one[a:b] for one, a, b in pieces]
-                is_zero = all(one is None for one, _, _ in pieces)
-                if self._codec and not is_zero:  # a retry must not use the residual again
-                    self._contribute(chunk, cache(partial(self._encode, chunk, views)))
-                else:
-                    self._contribute(chunk, [] if is_zero else [v.data.cast("B") for v in views])
+                self._contribute(chunk, self._body(chunk))
 
-    def _encode(self, chunk: int, views: list[Floats]) -> list[Buffer]:
+    def _body(self, chunk: int) -> Body:
+        """Return the current subtree's sum of a chunk whose arrays have all been sent."""
+        dtype = self._layout.chunk_types[chunk]
+        pieces = [(self._arrays[i], a, b) for i, a, b in self._layout.pieces[chunk]]
+        if all(one is None for one, _, _ in pieces):
+            return []
+        views = [_zeros(dtype)[: b - a] if one is None else one[a:b] for one, a, b in pieces]
+        if self._codec:  # a retry must not use the residual again
+            return cache(partial(self._encode, chunk, views))
+        if len({view.itemsize for view in views}) > 1:
+            return lambda: [bytes_of(widen(view)) for view in views]
+        return [bytes_of(view) for view in views]
+
+    def _encode(self, chunk: int, views: list[Elements]) -> list[Buffer]:
         assert self._codec is not None and self._residual is not None  # noqa: PT018
         span = self._layout.chunks[chunk]
-        # Once the total has arrived, the script may be overwriting the arrays.
-        residual = None if chunk in self._totals else self._residual[span.start : span.stop]
-        return [compress(self._codec, np.concatenate(views), residual).data]
+        values = np.concatenate([widen(view) for view in views])
+        return [compress(self._codec, values, self._residual[span.start : span.stop]).data]
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
         """Complete the subtree that `next` has returned, after passing its arrays to `send`.
@@ -207,8 +267,9 @@ class Collective:
             return
         if self._is_alone:
             notes = {self._session.me.name: self._call.note}
-            self._result = Total([self._arrays[index] for index in indices], [*parts], notes)
-        else:
+            arrays = [self._arrays[index] for index in indices]
+            self._result = Total(arrays, [*parts], notes, is_borrowed=False)
+        elif self._result is None:
             self._contribute(0, [frame(parts)])
         self._computed.update(range(subtree.start, subtree.stop))
         self._subtree, self._arrays = None, {}
@@ -237,56 +298,97 @@ class Collective:
         self._live = live
         self._version = run.script.reducers_version
         self._addresses = [member.address for member in cluster_map.reducers(run.name)]
-        _cancel(self._polls)
-        slots = asyncio.Semaphore(MAX_POLLS)
-        lacking = [chunk for chunk in range(len(self._layout.chunks)) if chunk not in self._totals]
-        self._polls = [session.spawn(self._await_total(chunk, slots)) for chunk in lacking]
+        for chunk in range(len(self._layout.chunks)):
+            if chunk in self._window:
+                self._poll(chunk)
         if not has_moved:
             return
         _cancel(self._uploads)
-        for chunk, total in self._totals.items():
-            self._upload(RestoreTotal(self._ref(chunk), self._rank, live), [total] if total else [])
-        for chunk, subtree, body in self._sent:
-            self._upload_sum(chunk, subtree, body)
+        for chunk, total in self._window.held.items():
+            self._upload(RestoreTotal(self._ref(chunk), self._rank, live), total)
+        for chunk, contributions in self._sent.items():
+            self._upload_sums(chunk, contributions)
+
+    def _poll(self, chunk: int) -> None:
+        """Wait for a chunk's total in a task, which replaces any earlier one."""
+        if chunk in self._polls:
+            self._polls[chunk].cancel()
+        if self._addresses:
+            self._polls[chunk] = self._session.spawn(self._await_total(chunk))
+
+    def _advance(self) -> None:
+        """Start the requests of the chunks for which the window has room now."""
+        for chunk in self._window.advance():
+            self._poll(chunk)
+            self._upload_sums(chunk, self._sent.get(chunk, ()))
 
     def _ref(self, chunk: int) -> ChunkRef:
         run = self._session.spec.name
         size = len(self._layout.chunks[chunk])
         codec = self._codec.name if self._codec and chunk else None
-        return ChunkRef(run, self._version, self._call.number, self._signature, chunk, size, codec)
+        dtype = self._layout.chunk_types[chunk]
+        return ChunkRef(
+            run, self._version, self._call.number, self._signature, chunk, size, codec, dtype
+        )
 
     def _contribute(self, chunk: int, body: Body) -> None:
         assert self._subtree is not None
-        self._sent.append((chunk, self._subtree, body))
-        self._upload_sum(chunk, self._subtree, body)
+        if chunk in self._window.held:
+            return
+        weighting = None if self._layout.chunk_types[chunk] == "float32" else self._weighting
+        contribution = _Contribution(self._subtree, weighting, body)
+        self._sent.setdefault(chunk, []).append(contribution)
+        self._upload_sums(chunk, [contribution])
+        self._window.enqueue(chunk)
+        self._advance()
 
-    def _upload_sum(self, chunk: int, subtree: Span, body: Body) -> None:
-        if chunk not in self._totals and self._addresses:
-            parts = self._call.parts
-            self._upload(Contribute(self._ref(chunk), subtree.start, subtree.stop, parts), body)
+    def _upload_sums(self, chunk: int, contributions: Sequence[_Contribution]) -> None:
+        if chunk in self._window and self._addresses:
+            ref = self._ref(chunk)
+            for subtree, weighting, body in contributions:
+                message = Contribute(ref, subtree.start, subtree.stop, self._call.parts, weighting)
+                self._upload(message, body)
 
     def _upload(self, message: Contribute | RestoreTotal, body: Body) -> None:
         async def upload() -> None:
             async with self._upload_slots:
+                if isinstance(message, Contribute) and message.chunk.number not in self._window:
+                    return  # the total has arrived, and may have overwritten the body
                 await self._request(message, message.chunk, body() if callable(body) else body)
 
         self._uploads.append(self._session.spawn(upload()))
 
-    async def _await_total(self, chunk: int, slots: asyncio.Semaphore) -> None:
+    async def _await_total(self, chunk: int) -> None:
         call, session, span = self._call, self._session, self._layout.chunks[chunk]
-        into, label, body = self._buffer[span.start : span.stop].data.cast("B"), "", list[Buffer]()
+        window = self._window
+        into = bytes_of(window.room(chunk))
+        label = ""
+        body: list[Buffer] = []
+        checks_in = bool(chunk) or not window.is_large or window.has_arrays
         if chunk and self._codec:
             into = memoryview(bytearray(payload_size(self._codec, len(span))))
         if not chunk:
             arrays = f"{pluralize(len(call.sizes), 'array')} of {sum(call.sizes):,} numbers"
+            if set(call.dtypes) - {"float32"}:
+                arrays += f" in {'/'.join(sorted(set(call.dtypes)))}"
             label = (
-                f"{call.label[: MAX_LABEL_CHARS - 100]} ({pluralize(call.parts, 'part')}, {arrays})"
+                f"{call.label[: MAX_LABEL_CHARS - 130]} ({pluralize(call.parts, 'part')}, {arrays})"
             )
+        if not chunk and checks_in:
             newer = session.latest if session.latest.generation > self._plan.generation else None
             body = [encode(CheckIn(self._rank, call.note, newer, call.role))[1]]
-        async with slots:
+        # A large collective's window is its limit. A second one could keep out the first chunk.
+        async with contextlib.nullcontext() if window.is_large else self._poll_slots:
             while True:
-                message = AwaitTotal(self._ref(chunk), self._rank, self._live, len(into), label)
+                message = AwaitTotal(
+                    self._ref(chunk),
+                    self._rank,
+                    self._live,
+                    len(into),
+                    label,
+                    window.first_lacking,
+                    checks_in,
+                )
                 try:
                     reply = await self._request(message, message.chunk, body, into)
                 except UserError as error:
@@ -312,29 +414,39 @@ class Collective:
         if self._previous is not None:  # a chunk has closed, so everybody has the earlier totals
             _cancel(self._previous._uploads)
             self._previous = None
-        layout, parts = self._layout, self._call.parts
+        window = self._window
         if self._codec and chunk and total:
-            span = layout.chunks[chunk]
-            decompress(self._codec.name, total, self._buffer[span.start : span.stop])
-            self._has_overflowed |= not is_bounded(self._buffer[span.start : span.stop])
-        self._totals[chunk] = total
-        if len(self._totals) < len(layout.chunks):
-            return
+            room = window.room(chunk)
+            values = room if room.dtype == np.float32 else np.empty(room.size, np.float32)
+            decompress(self._codec.name, total, values)
+            self._has_overflowed |= not is_bounded(values)
+            if values is not room:
+                round_into(room, values)
+        window.store(chunk, total, is_compressed=self._codec is not None)
+        self._sent.pop(chunk, None)
+        if not window.has_arrays:
+            self._advance()
+        elif 0 in window.held:
+            self._complete()
+        elif window.is_large:
+            self._poll(0)
+
+    def _complete(self) -> None:
+        """Set the result, now that all totals have arrived."""
+        window = self._window
+        parts = self._call.parts
         if self._has_overflowed and self._residual is not None:
             self._residual.fill(
                 0
             )  # the script skips this step, whose finite values may be huge too
-        items, kind = unframe(bytes(self._totals[0])), encode(CheckIn(0, b""))[0]
+        items = unframe(b"".join(window.held[0]))
+        kind = encode(CheckIn(0, b""))[0]
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]
         plans = [self._plan, *(one.plan for one in check_ins if one.plan is not None)]
         self.offered = max(plans, key=lambda plan: plan.generation)
         self._roles = {self._plan.members[one.rank]: one.role for one in check_ins}
-        arrays = []
-        for array, chunks in zip(layout.arrays, layout.chunks_of, strict=True):
-            has_total = chunks and all(len(self._totals[chunk]) for chunk in chunks)
-            arrays.append(self._buffer[array.start : array.stop] if has_total else None)
         notes = {self._plan.members[one.rank].name: one.note for one in check_ins}
-        self._result, self._sent = Total(arrays, items[:parts], notes), []
+        self._result = Total(window.take_arrays(), items[:parts], notes, not window.is_large)
         self._session.learn(self.offered)
 
     async def _request(

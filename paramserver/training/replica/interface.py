@@ -6,25 +6,27 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol
 
-from paramserver.base import Floats
 from paramserver.scheduler.messages import Outcome
+from paramserver.shard import Elements
 
 
 class Total(NamedTuple):
     """The result of a collective, which is the same in every worker.
 
     Attributes:
-        arrays: The sum of each array over all parts, float32 [size], added in the order of the
-            reduction tree. An entry may be None if no part had it. The caller must not modify
-            the arrays, and may read them only until it begins the next collective. In a worker that is
-            alone, they are the arrays that it has sent.
+        arrays: The sum of each array over all parts, added in float32 in the order of the reduction
+            tree. That of a 16-bit array is then scaled and rounded; see `Collective.weigh`. An entry
+            may be None if no part had it. A worker that is alone gets the arrays that it has sent.
         parts: The bytes of each part, in order.
         workers: The note of each worker that took part, by name, with the oldest worker first.
+        is_borrowed: If True, the caller must not modify the arrays, and may read them only until it
+            begins the next collective. Otherwise it owns them.
     """
 
-    arrays: Sequence[Floats | None]
+    arrays: Sequence[Elements | None]
     parts: Sequence[bytes]
     workers: Mapping[str, bytes]
+    is_borrowed: bool = True
 
 
 class StepSummary(NamedTuple):

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from paramserver.base import Span
 from paramserver.config import subtrees
-from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE
+from paramserver.shard import STORAGE_TYPES
+from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
 
 CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
@@ -25,44 +26,73 @@ USUAL_CHUNK_SIZE, CHUNKS_PER_WORKER = 1 << 19, 5
 class ChunkLayout(NamedTuple):
     """The chunks of a collective's concatenated arrays. Chunk 0 gathers bytes, and so is empty.
 
+    The arrays are concatenated type by type, in the order of `STORAGE_TYPES`, and a chunk has one type.
+    The chunks are numbered by their last array, which is about the order in which they become ready.
+
     Attributes:
         arrays: The elements of each array.
         chunks: The elements of each chunk.
         pieces: For each chunk, the (array, start, stop) ranges of which it consists.
         chunks_of: For each array, the chunks that hold a piece of it.
+        array_types: The type of each array.
+        chunk_types: The type of each chunk.
     """
 
     arrays: list[Span]
     chunks: list[Span]
     pieces: list[list[tuple[int, int, int]]]
-    chunks_of: list[range]
+    chunks_of: list[list[int]]
+    array_types: Sequence[FloatType]
+    chunk_types: list[FloatType]
 
 
 @lru_cache(maxsize=16)
-def layout_of(sizes: tuple[int, ...], workers: int) -> ChunkLayout:
-    """Cut arrays of these sizes into chunks, for a plan with this many workers.
+def layout_of(sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: int) -> ChunkLayout:
+    """Cut arrays of these sizes and types into chunks, for a plan with this many workers."""
+    arrays = [Span(0, 0)] * len(sizes)
+    spans: list[Span] = []
+    end = 0
+    for dtype in STORAGE_TYPES:
+        start = end
+        for index, size in enumerate(sizes):
+            if dtypes[index] == dtype:
+                arrays[index] = Span(end, end + size)
+                end += size
+        spans += _cut(Span(start, end), workers)
+    stops = [span.stop for span in spans]
+    pieces: list[list[tuple[int, int, int]]] = [[] for _ in spans]
+    for index, array in enumerate(arrays):
+        start = array.start
+        while start < array.stop:
+            position = bisect_right(stops, start)
+            stop = min(stops[position], array.stop)
+            pieces[position].append((index, start - array.start, stop - array.start))
+            start = stop
+    layout = ChunkLayout(arrays, [Span(0, 0)], [[]], [[] for _ in sizes], dtypes, ["float32"])
+    for position in sorted(range(len(spans)), key=lambda position: pieces[position][-1]):
+        indices = [index for index, _, _ in pieces[position]]
+        for index in indices:
+            layout.chunks_of[index].append(len(layout.chunks))
+        layout.chunks.append(spans[position])
+        layout.pieces.append(pieces[position])
+        layout.chunk_types.append(dtypes[indices[0]])
+    return layout
+
+
+def _cut(elements: Span, workers: int) -> list[Span]:
+    """Cut the elements of one type into chunks.
 
     More chunks overlap the two directions better, and spread over more shards, but each costs two
     requests. So their number grows with the square root of the size, within the limits on their size.
     No computation hides the round trip of the last two chunks, so those are halved if they are large.
     """
-    total = sum(sizes)
+    total = len(elements)
     usual = min(-(-total // USUAL_CHUNK_SIZE), CHUNKS_PER_WORKER * workers)
     count = max(math.isqrt(total // CHUNK_OVERHEAD), usual, -(-total // MAX_CHUNK_SIZE))
-    chunks = [Span(0, 0), *(Span(0, total).split(count) if total else ())]
+    chunks = [*elements.split(count)] if total else []
     if count > 2 and len(chunks[-1]) > USUAL_CHUNK_SIZE:
-        chunks[-2:] = Span(chunks[-2].start, total).split(4)
-    arrays = [Span(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
-    stops = [chunk.stop for chunk in chunks]
-    pieces: list[list[tuple[int, int, int]]] = [[] for _ in chunks]
-    chunks_of = []
-    for index, array in enumerate(arrays):
-        first, last = bisect_right(stops, array.start), bisect_right(stops, array.stop - 1)
-        chunks_of.append(range(first, last + 1) if len(array) else range(0))
-        for number in chunks_of[-1]:
-            start, stop = max(chunks[number].start, array.start), min(stops[number], array.stop)
-            pieces[number].append((index, start - array.start, stop - array.start))
-    return ChunkLayout(arrays, chunks, pieces, chunks_of)
+        chunks[-2:] = Span(chunks[-2].start, elements.stop).split(4)
+    return chunks
 
 
 def merged_shares(shares: Sequence[int], initial: int) -> list[int]:

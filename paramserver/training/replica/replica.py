@@ -25,7 +25,7 @@ from paramserver.scheduler.messages import (
     RoleNote,
     ScriptRecord,
 )
-from paramserver.shard.reducer.messages import MAX_PARTS
+from paramserver.shard.reducer.messages import MAX_PARTS, FloatType
 from paramserver.training.replica.collective import END_LABEL, Call, Collective
 from paramserver.training.replica.interface import (
     SavedState,
@@ -39,6 +39,7 @@ from paramserver.training.replica.layout import merged_shares, parts_of
 from paramserver.training.replica.main_role import MainRole
 from paramserver.training.replica.rows import ReplicaRows
 from paramserver.training.replica.session import Session
+from paramserver.training.replica.totals import buffer_size
 
 log = logging.getLogger(__name__)
 
@@ -530,7 +531,13 @@ class ScriptReplica:
         raise reason
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+        self,
+        label: str,
+        parts: int,
+        sizes: Sequence[int],
+        note: bytes = b"",
+        stream: str = "",
+        dtypes: Sequence[FloatType] = (),
     ) -> Collective:
         """Begin the next collective.
 
@@ -542,19 +549,22 @@ class ScriptReplica:
             note: This worker's entry in `Total.workers`.
             stream: If given, the arrays may be compressed, as the settings ask. The error is added
                 to the next collective with this name and these sizes. Otherwise, the sums are exact.
+            dtypes: The type of each array's total. By default, all are float32.
         """
         session, plan, previous = self._session, self._plan, self._current
         if not 0 < parts <= MAX_PARTS:
             raise UserError(f"{label}: the workers cannot share {parts:,} parts")
         if previous is not None and previous.offered.generation > self._offered.generation:
             self._offered = previous.offered
-        if (size := sum(sizes)) > self._buffer.size:
+        size = buffer_size(sum(sizes))
+        if size > self._buffer.size:
             self._buffer = aligned(size)
         # A joiner knows only the plan under which it starts, so the count restarts with each plan.
         session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
         self._is_admitting = False
         role = self.main_role.check_in(leaving=self._leaving)
-        call = Call(session.collective, label, parts, tuple(sizes), note, role)
+        dtypes = dtypes or ["float32" for _ in sizes]
+        call = Call(session.collective, label, parts, tuple(sizes), tuple(dtypes), note, role)
         residual = self._residual(stream, call.sizes) if stream else None
         shares = self._shares(parts)
         self._current = Collective(

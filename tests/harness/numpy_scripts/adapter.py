@@ -8,11 +8,12 @@ from typing import Any
 import numpy as np
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.group import Collective
+from nodes.frameworks.group import Collective, Total
 from nodes.frameworks.loop import AdapterOptions, Backend, Microbatch, ModelTensors, Run
 from nodes.frameworks.loop.sums import SubtreeSum
 from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
+from paramserver.shard.reducer.messages import FloatType
 
 
 class Model:
@@ -68,6 +69,7 @@ class _NumpyBackend(Backend):
     """The `Backend` of a `Model`. It is its own `Gradients`."""
 
     expects_overflow = False
+    dtypes: Sequence[FloatType] = ("float32",)
 
     def __init__(self, model: Model, objects: Sequence[object], microbatches: int | None) -> None:
         self._model = model
@@ -97,14 +99,20 @@ class _NumpyBackend(Backend):
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         sums.add(0, self.pending)
 
+    def widen(self, array: Any) -> Any:
+        return array
+
+    def round(self, index: int, array: Any, factor: float | None) -> Any:
+        raise AssertionError("the weights are float32")
+
     def offload(self, array: Any) -> Callable[[], Any]:
         return lambda: array
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         collective.send(index, array)
 
-    def apply(self, arrays: Sequence[Any], scale: float, trees: Sequence[Any]) -> None:
-        self._model.gradient = arrays[0] * np.float32(scale)
+    def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
+        self._model.gradient = np.asarray(total.arrays[0]) * np.float32(scale)
 
     def close(self) -> None:
         pass

@@ -17,6 +17,7 @@ from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import load_script_config
 from paramserver.base.spans import Span
 from paramserver.errors import ParamserverError, UserError
+from paramserver.shard.reducer.messages import FloatType, Weighting
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
 SETTINGS = load_script_config(
@@ -81,12 +82,21 @@ class Worker(LocalGroup):
             save(self.cluster.saved[-1])
 
     def begin(
-        self, label: str, parts: int, sizes: Sequence[int], note: bytes = b"", stream: str = ""
+        self,
+        label: str,
+        parts: int,
+        sizes: Sequence[int],
+        note: bytes = b"",
+        stream: str = "",
+        dtypes: Sequence[FloatType] = (),
     ) -> Worker:
         self.label, self.note, self.number = label, note, self.number + 1
         self.arrays, self.parts = [np.zeros(size, np.float32) for size in sizes], list[bytes]()
         self.is_done = not (sizes and SHARES[self.name])
         return self
+
+    def weigh(self, weighting: Weighting) -> None:
+        raise AssertionError("the changes of a round are float32")
 
     def send(self, index: int, array: Any) -> None:
         self.arrays[index] = array
