@@ -28,7 +28,7 @@ import torch
 from torch.utils._device import _device_constructors
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from nodes.frameworks.torch import gradients
+from nodes.frameworks.torch import transfers
 
 COUNTS = Counter[str]()
 """The numbers of "uploads", "downloads", "uploaded bytes", "downloaded bytes" and "waits"."""
@@ -305,4 +305,4 @@ torch.UntypedStorage.clone = _copy_storage
 torch.UntypedStorage.to = _copy_storage
 torch.accelerator.current_stream = lambda *_: _stream
 torch.accelerator.synchronize = _stream.synchronize
-gradients._ASYNCHRONOUS += ("sim",)
+transfers._ASYNCHRONOUS += ("sim",)

@@ -52,6 +52,7 @@ SANS_IO = (
     "paramserver.shard.jobs",
     "paramserver.shard.memory",
     "paramserver.shard.reducer.chunks",
+    "paramserver.shard.reducer.precision",
     "paramserver.shard.replication.rows",
     "paramserver.shard.rounds",
     "paramserver.shard.rows.requests",

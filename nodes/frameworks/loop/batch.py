@@ -233,7 +233,7 @@ class Batch:
         if not backend.scaling.is_mixed:
             return False
         tables = [one for record in records for one in backend.row_gradients(record.tree).values()]
-        return not (_is_finite(total) and all(is_finite(rows.ravel()) for _, rows in tables))
+        return not (_is_finite(total) and all(all_finite(rows.ravel()) for _, rows in tables))
 
     def _backs_off(self, total: Total, records: Sequence[_Record]) -> bool:
         """Lower the loss scale and return True, if that may cure a `_has_mixed_overflow`."""

@@ -6,7 +6,7 @@ waits again, or restores the total that it holds; see `paramserver.shard.reducer
 
 The script owns the totals of a large collective, and may clip them in place, so they cannot be restored
 afterward. A worker therefore checks in to chunk 0 of such a collective only when it has all other
-totals. Once that chunk has closed, no member needs them again. See `paramserver.training.replica.totals`.
+totals. Once that chunk has closed, no member needs them again.
 
 With compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps the
 error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.

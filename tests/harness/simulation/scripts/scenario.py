@@ -41,6 +41,8 @@ LIMITS = (
     ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
+SMALL_WINDOW = ("paramserver.training.replica.totals.WINDOW_SIZE", 200)
+"""The limit with which the collectives of mixed types, and the compressed ones, are large."""
 
 
 class HostLoss(NamedTuple):
@@ -67,6 +69,7 @@ class ScriptScenario:
         microbatches: The microbatches of a step, or None if they follow the workers.
         in_place: True if all workers see the driver's disk. Otherwise each has a working copy.
         has_rows: True if the script has a sparse table.
+        mixes_types: True if each step also adds up 16-bit arrays.
         uses_main: True if the script has code under ``is_main``, which writes a file.
         claims_main: True if it asks before ``prepare`` whether it is the main worker.
         kills_claimant: True if the first worker that is granted that claim dies in its set-up.
@@ -119,6 +122,7 @@ class ScriptScenario:
     stops_after: int | None = None
     interrupts: int | None = None
     kills_last_main: bool = False
+    mixes_types: bool = False
     limits: tuple[tuple[str, int], ...] = LIMITS
     hosts: tuple[str, ...] = ()
     seek: float = 0.0
@@ -254,6 +258,8 @@ class ScriptScenario:
             kills_last_main=rng.random() < 0.05,
             limits=LIMITS if interrupts is None else LIMITS[:-2],
         )
+        if seed % 3 == 2:
+            scenario = replace(scenario, mixes_types=True, limits=(*scenario.limits, SMALL_WINDOW))
         return scenario._with_newcomers(rng) if rng.random() < 0.5 else scenario
 
     def _with_newcomers(self, rng: Random) -> ScriptScenario:

@@ -4,7 +4,8 @@ Each collective has arrays of three kinds. Integer gradients depend on the scrip
 total is known exactly. Large and small floats reveal the order of the additions. Noise differs each
 time that a part is computed, like dropout with an unseeded generator; the replicas add its total to
 their state, and compare that state in the next collective. In some runs, each step also has a
-compressed collective, whose total they compare in the same way.
+compressed collective, whose total they compare in the same way. In some, it has one that mixes 16-bit
+and float32 arrays, and whose totals the script overwrites if it owns them.
 
 Some newcomers start with wrong weights, which they notice before their first step. If such a worker
 ever became the source of a state, the final weights would show it.
@@ -32,6 +33,8 @@ from paramserver.base.spans import Span
 from paramserver.config.spec.reduction import children
 from paramserver.config.spec.rows import RowBlock, keys_of
 from paramserver.scheduler.messages import Cursor, Place, Readiness
+from paramserver.shard import STORAGE_TYPES, Elements, round_into, widen
+from paramserver.shard.reducer.messages import FloatType, Weighting
 from paramserver.training.replica.interface import StepSummary, Total
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
@@ -49,6 +52,8 @@ SHARED_FILE = "shared-{}"
 """The file that the main worker creates before a step's barrier, and deletes before the next one."""
 KEYS = np.sort(keys_of(np.arange(8)))
 """The rows of the sparse table. Each step adds 1 to all of them."""
+MIXED_TYPES: tuple[FloatType, ...] = ("bfloat16", "float16", "bfloat16", "float32")
+"""The types of the arrays in `Script._mixed`. The last array is noise."""
 
 
 @dataclass(slots=True)
@@ -84,6 +89,13 @@ def floats(parts: Span) -> Floats:
         return np.roll(np.array([1e8, 1, -1e8, 3, 0.1], np.float32), parts.start)
     left, right = children(parts)
     return floats(left) + floats(right)
+
+
+def rounded(values: Floats, dtype: FloatType, factor: float | None = None) -> Elements:
+    """Return the result of `round_into`."""
+    out = np.empty(values.size, STORAGE_TYPES[dtype])
+    round_into(out, values, factor)
+    return out
 
 
 def expected_weights(seed: int, steps: int) -> int:
@@ -268,6 +280,8 @@ class Script:
             self._check_admission()
         if scenario.has_rows and (group.pull_rows(step, 0, KEYS, True) != step).any():
             self._fail(f"{self._worker.name} has read wrong rows in step {step}")
+        if scenario.mixes_types:
+            self._mixed()
         if scenario.codec is not None:
             self._compressed()
         for sizes in sizes_of(scenario.seed, step):
@@ -367,24 +381,63 @@ class Script:
         state.noise = zlib.crc32(noise.tobytes(), state.noise)
         self._run.triggers.after_collective(self._worker, [*total.workers])
 
+    def _mixed(self) -> None:
+        """Add arrays of `MIXED_TYPES` that become ready in any order. Part i has the weight i + 1."""
+        state = self._state
+        parts = self._group.microbatches
+        size = 15 if state.step % 4 == 3 else 150
+        factor = 7 / sum(range(parts + 1))
+        expected = [
+            rounded(integers(index, Span(0, parts), size), dtype, factor)
+            for index, dtype in enumerate(MIXED_TYPES[:-1])
+        ]
+        self._run.triggers.before_collective(self._worker, state.step)
+        label = f"mixed step {state.step}"
+        collective = self._group.begin(label, parts, [size] * len(MIXED_TYPES), dtypes=MIXED_TYPES)
+        while not isinstance(total := collective.next(), Total):
+            if len(total) < parts:
+                weights = [part + 1.0 for part in range(total.start, total.stop)]
+                collective.weigh(Weighting(7.0, weights))
+            for index, dtype in self._random.sample([*enumerate(MIXED_TYPES)], len(MIXED_TYPES)):
+                self._compute(len(total) / 8)
+                array = integers(index, total, size)
+                if dtype == "float32":
+                    array += self._random.random()
+                elif len(total) == parts:
+                    array = expected[index].copy()
+                elif len(total) == 1 and self._random.random() < 0.8:
+                    array = rounded(array, dtype)  # which loses nothing
+                collective.send(index, array)
+            collective.finish([b""] * len(total), 0)
+        for index, summed in enumerate(total.arrays):
+            assert summed is not None
+            if index < len(expected) and summed.tobytes() != expected[index].tobytes():
+                self._fail(f"wrong {MIXED_TYPES[index]} total in step {state.step}")
+            state.noise = zlib.crc32(summed.tobytes(), state.noise)
+            if not total.is_borrowed:
+                summed.fill(0)  # as when a script clips its gradients
+        self._run.triggers.after_collective(self._worker, [*total.workers])
+
     def _compressed(self) -> None:
         """Add noisy ones. In every third step, they are huge instead, and one is infinite."""
         state = self._state
         parts = self._group.microbatches
         overflows = state.step % 3 == 1
+        dtype: FloatType = "bfloat16" if self._scenario.mixes_types else "float32"
         self._run.triggers.before_collective(self._worker, state.step)
         collective = self._group.begin(
-            f"compressed step {state.step}", parts, (800,), stream="ones"
+            f"compressed step {state.step}", parts, (800,), stream="ones", dtypes=(dtype,)
         )
         while not isinstance(total := collective.next(), Total):
             self._compute(len(total) / 2)
             values = np.linspace(0.99, self._random.uniform(1, 1.01), 800, dtype=np.float32)
             values *= len(total) * (1e6 if overflows else 1)
             values[0] = np.inf if overflows and total.start == 0 else values[0]
-            collective.send(0, values)
+            collective.send(0, rounded(values, dtype))
             collective.finish([b""] * len(total), 0)
         (summed,) = total.arrays
         assert summed is not None
+        summed = widen(summed)
         error = np.abs(summed / parts - 1).max()
         limit = 100 if self._scenario.codec == "top_k" else 0.5
         if not (summed[0] == np.inf if overflows else 0 < error < limit):

@@ -11,7 +11,7 @@ from paramserver.base.spans import Span
 from paramserver.errors import BadMessage, OutOfMemory
 from paramserver.shard.dense.sums import HeldBodies, HeldBody
 from paramserver.shard.reducer.chunks import ChunkSum, ReducedChunk, Reduction
-from paramserver.shard.reducer.messages import ChunkRef
+from paramserver.shard.reducer.messages import ChunkRef, Weighting
 
 REF = ChunkRef("run", 1, 7, 0, 1, 1)
 
@@ -78,3 +78,27 @@ def test_inconsistent_and_excessive_requests_are_rejected() -> None:
         harness.reduction.chunk(REF._replace(size=2), 8)
     with pytest.raises(OutOfMemory, match="shard_memory"):
         harness.reduction.chunk(REF, 2 << 20)
+
+
+def test_a_replaced_part_takes_its_weight_with_it() -> None:
+    ref = REF._replace(dtype="float16")
+    harness = Harness()
+    for span in (Span(1, 2), Span(0, 2), Span(0, 1), Span(2, 4)):
+        term = harness.term(5.0 * len(span))
+        harness.reduction.contribute(harness.chunk, span, 4, term, Weighting(2, [3] * len(span)))
+    harness.reduction.check_in(harness.chunk, 0, [0], b"")
+    harness.reduction.settle(ref, harness.chunk)
+    assert harness.check_in(0, [0]) == float(np.float16(20 * 2 / 12))
+
+
+def test_a_collective_may_exceed_the_reducers_memory() -> None:
+    reduction = Reduction(30_000)
+    for number in range(1, 100):
+        ref = REF._replace(number=number, size=1000)
+        chunk = reduction.chunk(ref, 4000) or pytest.fail("no chunk")
+        reduction.contribute(chunk, Span(0, 1), 1, ChunkSum(np.ones(1000, np.float32)))
+        reduction.check_in(chunk, 0, [0, 1], b"", first_lacking=max(number - 2, 1))
+        reduction.check_in(chunk, 1, [0, 1], b"", first_lacking=number)
+        reduction.settle(ref, chunk)
+    assert reduction.chunk(ref._replace(number=96), 0) is None
+    assert reduction.chunk(ref._replace(number=97), 0) is not None

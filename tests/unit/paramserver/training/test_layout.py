@@ -5,18 +5,25 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE
+from paramserver.shard import STORAGE_TYPES
+from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
 from paramserver.training.replica.layout import layout_of, parts_of
 
+SIZES = st.sampled_from([0, 1, 1000, MAX_CHUNK_SIZE, 3_000_001])
 
-@given(st.lists(st.sampled_from([0, 1, 1000, MAX_CHUNK_SIZE, 3_000_001]), max_size=6))
-def test_chunks_cover_the_arrays(sizes: list[int]) -> None:
-    layout, covered = layout_of(tuple(sizes), 2), [0] * len(sizes)
+
+@given(st.lists(st.tuples(SIZES, st.sampled_from([*STORAGE_TYPES])), max_size=6))
+def test_chunks_cover_the_arrays(arrays: list[tuple[int, FloatType]]) -> None:
+    sizes = [size for size, _ in arrays]
+    dtypes = tuple(dtype for _, dtype in arrays)
+    layout = layout_of(tuple(sizes), dtypes, 2)
+    covered = [0] * len(sizes)
     for number, (chunk, pieces) in enumerate(zip(layout.chunks, layout.pieces, strict=True)):
         assert sum(stop - start for _, start, stop in pieces) == len(chunk) <= MAX_CHUNK_SIZE
         for index, start, stop in pieces:
             assert start == covered[index]
             assert number in layout.chunks_of[index]
+            assert layout.chunk_types[number] == dtypes[index]
             covered[index] = stop
     assert covered == sizes
 
