@@ -12,11 +12,12 @@ import pytest
 import torch
 from accelerate.state import AcceleratorState, GradientState, PartialState
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.state.variables import fingerprint
-from nodes.frameworks.torch import devices
+from nodes.frameworks.torch import devices, transfers
 from nodes.frameworks.torch.state import TORCH
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
@@ -125,8 +126,37 @@ def test_a_gradient_crosses_to_the_host_once_each_way(dtype: Any, tmp_path: Path
 
     used, _ = UnlikeThreads(tmp_path, b=("prepare", 1)).results(script, "sim", "cpu")
     for direction in ("uploaded bytes", "downloaded bytes"):
-        assert 20 * 4096 * dtype.itemsize <= used[direction] < 21 * 4096 * 4
+        assert 20 * 4096 * dtype.itemsize <= used[direction] < 21 * 4096 * dtype.itemsize
     assert used["waits"] < 10
+
+
+def test_a_large_gradient_passes_through_little_pinned_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    empty_like = torch.empty_like
+    blocks = []
+
+    def allocate(tensor: Any, **options: Any) -> Any:
+        block = empty_like(tensor, **options)
+        if options.get("pin_memory"):
+            blocks.append((StorageWeakRef(block.untyped_storage()), block.nbytes))
+            assert sum(size for storage, size in blocks if not storage.expired()) <= 100
+        return block
+
+    monkeypatch.setattr(torch, "empty_like", allocate)
+    monkeypatch.setattr(transfers, "MAX_PINNED_BYTES", 100)
+    monkeypatch.setattr(transfers, "SLICE_SIZE", 16)
+    sizes = (250, 30, 30, 30, 1)
+    host = transfers.HostTransfers()
+    arrived: list[Any] = []
+    for size in sizes:
+        host.download(
+            torch.arange(size).bfloat16().to("sim"), lambda one: arrived.append(one.copy())
+        )
+    host.finish()
+    returned = [host.upload(array, torch.device("sim")) for array in arrived]
+    assert [one.tolist() for one in returned] == [[*range(size)] for size in sizes]
+    assert len(blocks) > 20
 
 
 def test_partial_sums_return_from_the_host() -> None:

@@ -12,7 +12,7 @@ import torch
 
 import paramserver.jax
 import paramserver.torch
-from nodes.frameworks.torch.transfers import to_device
+from nodes.frameworks.torch.transfers import HostTransfers
 from paramserver.shard import STORAGE_TYPES, all_finite, round_into, widen
 from paramserver.shard.reducer.messages import FloatType
 from tests.harness import script_threads
@@ -96,7 +96,9 @@ def test_a_reducer_rounds_like_pytorch(name: FloatType) -> None:
     round_into(ours, values)
     expected = torch.from_numpy(values).to(getattr(torch, name)).float().numpy()
     np.testing.assert_array_equal(widen(ours), expected)
-    np.testing.assert_array_equal(to_device(ours, "cpu").float().numpy(), expected)
+    np.testing.assert_array_equal(
+        HostTransfers().upload(ours, torch.device("cpu")).float().numpy(), expected
+    )
     assert all_finite(ours[np.isfinite(expected)])
     for is_wrong in (np.isnan, np.isposinf, np.isneginf):
         assert not all_finite(ours[np.isfinite(expected) | is_wrong(expected)])

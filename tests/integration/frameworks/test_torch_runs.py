@@ -3,9 +3,12 @@
 `test_torch_loops` compares the results of one process with those of plain PyTorch.
 """
 
+import contextlib
 import os
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -19,7 +22,7 @@ import paramserver.torch
 from tests.harness.gate import Gate
 from tests.harness.process import ROOT, WITHOUT_LINUX, Running, children_of, run, uses_memfd
 from tests.harness.scripts import PATIENCE, THREADS, new_script, train, train_with_faults
-from tests.integration.frameworks import torch_patterns
+from tests.integration.frameworks import large_gradients, torch_patterns
 from tests.integration.frameworks.torch_patterns import PATTERNS, SET_UP, execute
 
 pytestmark = [
@@ -70,6 +73,43 @@ def test_kills_a_join_in_mid_epoch_and_a_resume_change_no_bit(tmp_path: Path) ->
     torch.testing.assert_close(results(tmp_path, "noisy_resampling"), [expected], rtol=0, atol=0)
     exported = load_file(tmp_path / "disturbed/model.safetensors")
     torch.testing.assert_close(exported, expected[0], rtol=0, atol=0)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("no_orphans")
+def test_faults_change_no_bit_of_a_large_model_with_mixed_types(tmp_path: Path) -> None:
+    train_with_faults(tmp_path, Path(large_gradients.__file__))
+    with new_script():
+        expected = large_gradients.train()
+    exported = load_file(tmp_path / "disturbed/model.safetensors")
+    torch.testing.assert_close(exported, expected, rtol=0, atol=0)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="NOT LINUX: the memory was not measured")
+def test_a_bfloat16_parameter_takes_at_most_twelve_bytes_on_a_peer(tmp_path: Path) -> None:
+    def peak(width: int) -> int:
+        command = ("run", "--json", "--peers", "2", large_gradients.__file__, str(width))
+        samples = []
+        with Running("paramserver", *command, cwd=tmp_path) as running:
+            while running.process.poll() is None:
+                samples.append(memory_of(running.process.pid))
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    running.process.wait(0.25)
+            assert running.finish(PATIENCE)[0] == 0, running.stderr
+        return max(samples)
+
+    assert 8 < (peak(5000) - peak(1)) / 2e8 <= 12
+
+
+def memory_of(pid: int) -> int:
+    """Return the anonymous and shared bytes of a process and its descendants."""
+    try:
+        text = Path(f"/proc/{pid}/smaps_rollup").read_text()
+        own = 1024 * sum(map(int, re.findall(r"Pss_(?:Anon|Shmem): +(\d+)", text)))
+        return own + sum(map(memory_of, children_of(pid)))
+    except OSError:
+        return 0
 
 
 @pytest.mark.usefixtures("no_orphans")
