@@ -97,6 +97,7 @@ nav:
           - reference/errors.md
       - reference/files.md
       - reference/script-state.md
+      - reference/script-checks.md
       - reference/events.md
       - reference/metrics.md
       - reference/glossary.md

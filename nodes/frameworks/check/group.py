@@ -121,6 +121,10 @@ class RehearsalGroup(ClusterGroup):
         self._record("loop", str(position), {"stop": stop})
         return stop
 
+    def undecided(self, text: str) -> None:
+        """See `Rehearsal.undecided`."""
+        self._record("undecided", text)
+
     # Recording
 
     def _record(self, kind: Kind, text: str = "", values: Mapping[str, float] = {}) -> None:

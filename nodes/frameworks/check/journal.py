@@ -22,6 +22,7 @@ Kind = Literal[
     "metrics",  # `values` was logged outside a step
     "line",  # the main worker has printed `text`
     "warning",
+    "undecided",  # a check is inconclusive, because of `text`
     "fault",  # the scenario's fault is injected
     "confirmed",  # a process that started after the fault has been admitted
     "deferred",  # a newcomer waits for the next epoch, because of `text`

@@ -6,14 +6,16 @@ import contextlib
 import os
 import re
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from nodes.frameworks.description import Description
-from nodes.frameworks.jax.gradients import JaxGradients, Structure
+from nodes.frameworks.jax.gradients import FLOAT_TYPES, JaxGradients, Structure
 from nodes.frameworks.jax.state import (
     JAX,
     Params,
@@ -36,6 +38,8 @@ from paramserver_kernels.operating_system import allowed_cores, apple_chip
 
 MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
 """The type in which each platform multiplies float32 matrices by default."""
+MAX_PERTURBED_ELEMENTS = 1 << 25
+"""A perturbed probe copies at most so many parameters."""
 
 
 class JaxBackend(Backend):
@@ -112,9 +116,38 @@ class JaxBackend(Backend):
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
         """Note what may disturb a probe, and let the block compute it."""
-        probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
         probe.has_batch_statistics = self.description.uses_batch_statistics
-        yield
+        with contextlib.ExitStack() as stack:
+            if probe.is_precise:
+                stack.enter_context(jax.default_matmul_precision("highest"))
+            else:
+                probe.rounding = ROUNDING[MATMUL_TYPES.get(jax.default_backend(), "float32")]
+            if probe.perturbation:
+                self._perturb(probe, stack)
+            yield
+
+    def _perturb(self, probe: Microbatch, stack: contextlib.ExitStack) -> None:
+        """Change the parameters by about one rounding error, until ``stack`` closes.
+
+        A compiled function hides its products, so they cannot be perturbed one by one.
+        """
+        dtype = next(name for name in FLOAT_TYPES if ROUNDING[name] == probe.rounding)
+        size = float(jnp.finfo(dtype).eps) * 0.7  # half of the last bit would be rounded away
+        random = np.random.default_rng(probe.perturbation)
+        trained = {id(one) for one in self._parameters().values()}
+        room = MAX_PERTURBED_ELEMENTS
+        for name, leaf in named_leaves(self._tree).items():
+            old = value_of(leaf)
+            can_replace = is_variable(leaf) or name.startswith("run.state.")
+            if (
+                can_replace
+                and id(old) in trained
+                and str(old.dtype) in FLOAT_TYPES
+                and old.size <= room
+            ):
+                room -= old.size
+                factors = random.uniform(1 - size, 1 + size, old.shape).astype(np.float32)
+                stack.callback(self._swap(name, (old * factors).astype(old.dtype)))
 
     def _require_state_for(self, structure: Structure) -> None:
         saved = Counter(getattr(leaf, "shape", ()) for leaf in jax.tree.leaves(self._tree))
@@ -154,13 +187,18 @@ class JaxBackend(Backend):
 
     def assign(self, name: str, tensor: Any, values: Any) -> None:
         """Replace an array in its NNX variable, or in ``run.state``."""
-        new = JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor)
+        self._swap(name, JAX.from_bytes(JAX.to_bytes(values), JAX.layout(tensor), tensor))
+
+    def _swap(self, name: str, new: Any) -> Callable[[], None]:
+        """Replace an array, and return a function that undoes that."""
         if is_variable(leaf := named_leaves(self._tree)[name]):
+            undo = partial(leaf.set_raw_value, value_of(leaf))
             leaf.set_raw_value(new)
-            return
+            return undo
         old = self._state[key := name.split(".")[2]]
         leaves = named_leaves({"run.state": {key: old}}) | {name: new}
         self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
+        return partial(self._state.__setitem__, key, old)
 
     def end_step(self) -> None:
         """Release the step's gradient."""

@@ -14,6 +14,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `metrics` collects what the script logs for a step or a validation.
 - `body` executes that loop's body, also as a probe, whose result `measurements` summarizes.
 - `checks` and `split_check` verify with probes that a step does not depend on the workers.
+- `rounding` decides whether rounding explains a difference between probes.
 - `budget` limits the time that all checks take.
 - `script` tracks where the script is in its loops, and leads a joining worker to the others.
 - `position` has its loops and counters, and `reading` opens a loop's data at the right batch.

@@ -83,7 +83,7 @@ class Body:
             yield self.measure(part)
 
     def measure(
-        self, part: Part, *, without_noise: bool = False, loaded: Any = None
+        self, part: Part, *, loaded: Any = None, **fields: Any
     ) -> Generator[Any, None, Measurement]:
         """Yield a probe to the script's loop, and return the `Measurement` of its loss and gradient.
 
@@ -91,12 +91,12 @@ class Body:
 
         Args:
             part: The examples, and the seed of all random numbers.
-            without_noise: See `Microbatch.without_noise`.
             loaded: The collated examples, of which the body gets a copy. By default they are loaded.
+            **fields: Attributes of the probe's `Microbatch`, such as ``without_noise``.
         """
         framework = self.context.script.framework
         examples = self.load(part) if loaded is None else copy_batch(loaded, framework)
-        probe = self.microbatch(part, is_probe=True, without_noise=without_noise)
+        probe = self.microbatch(part, is_probe=True, **fields)
         sketch = Sketch()
 
         def add(index: int, array: Any) -> None:
@@ -105,13 +105,14 @@ class Body:
 
         tree = yield from self._probe(examples, probe, add)
         if probe.needs_repeats:
-            yield from self.repeat(part, without_noise=without_noise, loaded=loaded)
+            yield from self.repeat(part, loaded=loaded, **fields)
         for name, (ids, rows) in self.context.backend.row_gradients(tree).items():
             sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
         return Measurement(
             loss=float(probe.means) + float(probe.sums) / max(probe.examples, 1),
             weight=probe.weight or 0.0,
             sketch=sketch.values / probe.loss_scale,
+            head=sketch.head / probe.loss_scale,
             rounding=max(sketch.rounding, probe.rounding),
             is_sum=probe.is_sum,
             is_declared=probe.is_declared,
@@ -119,9 +120,7 @@ class Body:
             error=probe.error,
         )
 
-    def repeat(
-        self, part: Part, *, without_noise: bool = False, loaded: Any = None
-    ) -> Iterator[Any]:
+    def repeat(self, part: Part, *, loaded: Any = None, **fields: Any) -> Iterator[Any]:
         """Yield a microbatch that `Microbatch.needs_repeats` twice more, as probes.
 
         The first repeat refills any cache that other microbatches have overwritten meanwhile, so
@@ -130,9 +129,7 @@ class Body:
         if loaded is None:
             loaded = self.load(part)
         for is_last in (False, True):
-            probe = self.microbatch(
-                part, is_probe=True, without_noise=without_noise, is_last_repeat=is_last
-            )
+            probe = self.microbatch(part, is_probe=True, is_last_repeat=is_last, **fields)
             examples = copy_batch(loaded, self.context.script.framework)
             yield from self._probe(examples, probe, lambda *_: None)
 

@@ -14,12 +14,15 @@ import logging
 import re
 import time
 from collections.abc import Generator, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from nodes.frameworks.loop.body import Body
-from nodes.frameworks.loop.measurements import Measurement, difference, tolerance
+from nodes.frameworks.loop.measurements import FAILED, INCONCLUSIVE, PASSED, Measurement, difference
 from nodes.frameworks.loop.phase import LoopHistory
-from nodes.frameworks.loop.split_check import FAILED, PASSED, SplitCheck, Verdict
+from nodes.frameworks.loop.rounding import judge_repeats
+from nodes.frameworks.loop.split_check import SplitCheck, Verdict
+from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import suspects
 from paramserver.base import pluralize
 from paramserver.errors import UserError
@@ -44,11 +47,13 @@ class _Findings(NamedTuple):
         problems: The failures of the repeat check, each with its remedy.
         split: The `Verdict` of the split check, as a plain tuple.
         accumulators: The unregistered variables that each microbatch changes.
+        unexplained: The difference between two repeats if the repeat check is inconclusive, or 0.
     """
 
     problems: list[str]
     split: tuple[Any, ...]
     accumulators: list[str]
+    unexplained: float = 0.0
 
 
 class LoopChecks:
@@ -144,6 +149,7 @@ class LoopChecks:
         body = self._body
         split = SplitCheck(body) if self._needs_split_check() else None
         if split and split.load_failure:
+            yield from self._check_split(None, 0.0, is_first=is_first)
             return _Findings([], tuple(split.load_failure), [])
         pieces = body.pieces()
         seed = context.phase.derive_seed("repeat", context.step, context.passes)
@@ -166,12 +172,42 @@ class LoopChecks:
             converted = self._script.state.frozen.converted(self._script.state.named_objects())
             changed = [name for name in changed if name not in converted]
         first, second = repeats
-        verdict = Verdict()
-        if split and not second.error and not self._is_trusted(first):
-            verdict = yield from split.measure(difference(first, second), is_first=is_first)
-            first = first._replace(rounding=max(first.rounding, split.rounding))
+        outcome = PASSED
+        if not second.error:
+            outcome = yield from judge_repeats(
+                partial(body.measure, part, loaded=loaded), first, second
+            )
+        noise = difference(first, second) if outcome == FAILED else 0.0
+        unexplained = difference(first, second) if outcome == INCONCLUSIVE else 0.0
+        if second.error or self._is_trusted(first):
+            split = None
+        verdict = yield from self._check_split(split, noise, is_first=is_first)
         accumulators = [name for name in suspects.differing(*variables) if not _TIMER.search(name)]
-        return _Findings([*self._problems(first, second, changed)], tuple(verdict), accumulators)
+        problems = list(self._problems(second.error, noise, changed))
+        return _Findings(problems, tuple(verdict), accumulators, unexplained=unexplained)
+
+    def _check_split(
+        self, split: SplitCheck | None, noise: float, *, is_first: bool
+    ) -> Generator[Any, None, Verdict]:
+        """Run the split check, if this worker has one. Every worker must call this method.
+
+        The workers share the trials of a first check. Each then runs those that none has passed, so a
+        failure still needs all workers, and the share of a worker that has died is not lost.
+        """
+        script = self._script
+        passed: list[str] = []
+        # In a rehearsal, what a script prints in its probes must not depend on the workers.
+        if is_first and not script.workers.is_alone and script.rehearsal is None:
+            members = sorted(script.exchange(self._label, None))
+            if split:
+                rank = members.index(script.group.name)
+                passed = yield from split.measure_share(noise, rank, len(members))
+            passed = [
+                one for share in script.exchange(self._label, passed).values() for one in share
+            ]
+        if split is None:
+            return Verdict()
+        return (yield from split.measure(noise, passed, is_first=is_first))
 
     def _constants(self) -> dict[str, int | None]:
         """Return the hashes of what no microbatch may change.
@@ -189,17 +225,15 @@ class LoopChecks:
         is_adapter = context.options.falls_back_to_whole_batches
         return context.splitter.is_fixed and measurement.is_declared and not is_adapter
 
-    def _problems(
-        self, first: Measurement, second: Measurement, changed: list[str]
-    ) -> Iterator[str]:
-        if second.error:
+    def _problems(self, error: str, noise: float, changed: list[str]) -> Iterator[str]:
+        if error:
             yield (
-                f"a worker's second backward pass in a step fails ({second.error}): compute all that "
+                f"a worker's second backward pass in a step fails ({error}): compute all that "
                 "needs a gradient inside the loop, or pass retain_graph=True"
             )
-        elif (found := difference(first, second)) > tolerance(first, second):
+        elif noise:
             yield (
-                f"the same microbatch gives a result that differs by {found:.1%} when it is repeated: "
+                f"the same microbatch gives a result that differs by {noise:.1%} when it is repeated: "
                 f"{self._context.options.repeat_remedy}"
             )
         if changed:
@@ -215,8 +249,23 @@ class LoopChecks:
         verdict = Verdict(*findings.split)
         messages = {"repeat": ". Also, ".join(findings.problems)} if findings.problems else {}
         can_go_on = context.splitter.is_fixed or context.options.falls_back_to_whole_batches
-        is_fatal = bool(findings.problems) or (verdict.outcome == FAILED and not can_go_on)
-        refuses = is_fatal and not context.step
+        warn_only = self._script.warn_only
+        failed: dict[CheckName, bool] = {
+            "repeat": bool(findings.problems),
+            "split": verdict.outcome == FAILED and (not can_go_on or "split" in warn_only),
+        }
+        fatal = [check for check in failed if failed[check] and check not in warn_only]
+        refuses = bool(fatal) and not context.step
+        for check in warn_only:
+            if failed.get(check):
+                context.note_override(check)
+        if findings.unexplained:
+            messages["noise"] = (
+                "the run cannot tell whether nondeterministic kernels explain why a microbatch differs "
+                f"by {findings.unexplained:.1%} when it is repeated; if not, "
+                f"{context.options.repeat_remedy}"
+            )
+            context.note_undecided(f"in the loop at {self._place}, {messages['noise']}")
         if verdict.outcome == FAILED:
             consequence = "" if refuses else self._fix_split(has_failed=True)
             remedy = "; otherwise ".join(
@@ -234,18 +283,26 @@ class LoopChecks:
                     "the run cannot tell whether the loss depends on how the batch is split "
                     f"({verdict.finding}){self._fix_split(has_failed=False)}: {'; '.join(remedies)}"
                 )
+            if not context.splitter.is_fixed:
+                context.note_undecided(f"in the loop at {self._place}, {messages['split']}")
         if findings.accumulators:
             messages["accumulators"] = (
                 f"each microbatch changes {suspects.listing(findings.accumulators)}, which will have "
                 f"only one worker's microbatches, and those of the checks: {_INSTEAD}"
             )
         if refuses:
-            raise UserError(f"in the loop at {self._place}, {'. Also, '.join(messages.values())}")
+            options = " ".join(f"--warn-only {check}" for check in fatal)
+            override = f"; to train on regardless, pass {options}" if self._script.settings else ""
+            raise UserError(
+                f"in the loop at {self._place}, {'. Also, '.join(messages.values())}{override}"
+            )
         self.warn_once(messages)
 
     def _fix_split(self, *, has_failed: bool) -> str:
         """Keep the result from following the number of workers, and return a clause that says how."""
         context = self._context
+        if "split" in self._script.warn_only:
+            return ""
         # When a later check happens depends on the clock, which must not affect fixed microbatches.
         may_change = not (context.splitter.is_fixed and context.step)
         if has_failed and context.options.falls_back_to_whole_batches and may_change:

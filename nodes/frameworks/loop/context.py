@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -14,8 +15,11 @@ from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.loop.splitting import StepSplitter
 from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import Placement
 from paramserver.errors import Diverged, UserError
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)
@@ -52,6 +56,7 @@ class StepContext:
     logged: LoggedMetrics = field(default_factory=LoggedMetrics, init=False)
     outputs: Placement = field(init=False)
     _placements: dict[str, Placement] = field(default_factory=dict, init=False)
+    _warned: set[str] = field(default_factory=set, init=False)
     _summary: StepSummary | None = field(default=None, init=False)
 
     @property
@@ -101,6 +106,21 @@ class StepContext:
                 f"training diverged: {name} has NaN or infinity by step {self.step}; lower the "
                 "learning rate, or pass weight= if a microbatch can have nothing to average"
             )
+
+    def note_override(self, check: CheckName) -> None:
+        """Make the run's result say that a check has failed, and that ``warn_only`` has let it pass."""
+        self.script.group.report_inexact(f"the {check} check has failed under --warn-only")
+
+    def note_undecided(self, message: str) -> None:
+        """Tell ``paramserver check``, if it has started the run, that a check is inconclusive."""
+        if self.script.rehearsal is not None:
+            self.script.rehearsal.undecided(message)
+
+    def warn_once(self, key: str, message: str) -> None:
+        """Log a warning, unless this worker has logged one with that key."""
+        if key not in self._warned:
+            self._warned.add(key)
+            log.warning(message)
 
     # A loop over microbatches
 

@@ -17,13 +17,20 @@ import numpy.typing as npt
 
 from paramserver.base import Floats
 
+PASSED, INCONCLUSIVE, FAILED = range(3)
+"""The outcomes of a check, from the mildest."""
 BUCKETS = 509
 """The length of a sketch. It is prime, so that the columns of a matrix spread over all buckets."""
 ROUNDING = {"float32": 2e-3, "tfloat32": 0.02, "float16": 0.02, "bfloat16": 0.05}
-"""The relative difference between two gradients that computing in each type can explain.
+"""The relative difference between two gradients that passes in each type without further probes.
 
-These are far above the types' precision, because an error in the last bit can switch a ReLU.
+These are far above the types' precision, because an error in the last bit can switch a ReLU. For larger
+differences, see `nodes.frameworks.loop.rounding`.
 """
+MISSING_BITS = {"bfloat16": 16, "float16": 13}
+"""The number of float32's last bits that are zero in a widened value. TF32 looks like float16."""
+HEAD_ARRAYS = 2
+"""The number of arrays in `Measurement.head`, such as a weight and a bias."""
 NOISE_FACTOR = 4.0
 """A difference counts only if it is this many times that between two repeats."""
 MIN_NORM = 1e-3
@@ -39,6 +46,7 @@ class Measurement(NamedTuple):
         loss: The loss. A sum is divided by the number of examples, and so is its gradient.
         weight: The weight of the loss, or 0 if the body had none.
         sketch: The sketch of the gradient, float64 [BUCKETS].
+        head: The sketch of its first arrays. In PyTorch, those usually belong to the last layer.
         rounding: The entry in `ROUNDING` of the coarsest type that the body is known to use.
         is_sum: True if the loss was declared to be a sum.
         is_declared: True if it came with a weight, or is such a sum.
@@ -49,6 +57,7 @@ class Measurement(NamedTuple):
     loss: float
     weight: float
     sketch: npt.NDArray[np.float64]
+    head: npt.NDArray[np.float64]
     rounding: float = ROUNDING["float32"]
     is_sum: bool = False
     is_declared: bool = False
@@ -71,22 +80,39 @@ class Sketch:
 
     Attributes:
         values: The sketch so far, float64 [BUCKETS].
-        rounding: The entry in `ROUNDING` of the coarsest type from which an array was widened.
+        head: See `Measurement.head`.
     """
 
     def __init__(self) -> None:
         self.values = np.zeros(BUCKETS)
-        self.rounding = ROUNDING["float32"]
+        self.head = np.zeros(BUCKETS)
+        self._norms: dict[str, float] = {}  # of the largest array of each original type
+
+    @property
+    def rounding(self) -> float:
+        """The entry in `ROUNDING` of the coarsest type from which an array was widened.
+
+        A tiny array does not count. The gradient of a bias before BatchNorm, for example, consists of
+        rounding errors, which have few bits in any type.
+        """
+        least = 1e-4 * max(self._norms.values(), default=0.0)
+        found = (ROUNDING[name] for name, norm in self._norms.items() if norm >= least)
+        return max(found, default=ROUNDING["float32"])
 
     def add(self, index: int, array: Floats) -> None:
-        """Add the gradient's array ``index``, float32 [size]."""
+        """Add the gradient's array ``index``, float32 or float16 [size]."""
+        array = array.astype(np.float32, copy=False)
         rows, rest = divmod(array.size, BUCKETS)
         signs = _signs(index, BUCKETS + rows)
         with np.errstate(all="ignore"):
             sums = np.einsum("r,rb->b", signs[BUCKETS:], array[rest:].reshape(rows, BUCKETS))
             sums[:rest] += array[:rest]
-            self.values += np.roll(sums * signs[:BUCKETS], 97 * index)  # which spreads small arrays
-        self.rounding = max(self.rounding, ROUNDING[_original_type(array)])
+            sums = np.roll(sums * signs[:BUCKETS], 97 * index)  # which spreads small arrays
+            self.values += sums
+            if index < HEAD_ARRAYS:
+                self.head += sums
+        name = original_type(array)
+        self._norms[name] = max(self._norms.get(name, 0.0), math.hypot(*sums))
 
     def add_rows(self, seed: int, ids: npt.NDArray[Any], rows: Floats) -> None:
         """Add a sparse table's gradient, given as ``ids`` [n] and ``rows`` [n, dim], to the sketch.
@@ -106,11 +132,11 @@ def _signs(seed: int, count: int) -> Floats:
     return np.where(bits, np.float32(1), np.float32(-1))
 
 
-def _original_type(array: Floats) -> str:
-    """Return the type in which a gradient was computed. Widening leaves the last bits zero."""
+def original_type(array: Floats) -> str:
+    """Return the type in which a flat array was computed. Widening leaves the last bits zero."""
     sample = np.unique(array[:: array.size // SAMPLES | 1])
     if sample.size >= MIN_DISTINCT:
-        for name, missing_bits in (("bfloat16", 16), ("float16", 13)):
+        for name, missing_bits in MISSING_BITS.items():
             if not (sample.view(np.uint32) % (1 << missing_bits)).any():
                 return name
     return "float32"
@@ -125,7 +151,8 @@ def combine(parts: Sequence[Measurement], whole: Measurement) -> Measurement:
     loss = sum(part.weight * part.loss for part in parts) / total
     with np.errstate(all="ignore"):
         sketch = np.sum([part.weight * part.sketch for part in parts], axis=0) / total
-    return whole._replace(loss=loss, sketch=sketch)
+        head = np.sum([part.weight * part.head for part in parts], axis=0) / total
+    return whole._replace(loss=loss, sketch=sketch, head=head)
 
 
 def gradient_difference(first: Measurement, second: Measurement, norm: float = 0.0) -> float:
@@ -142,10 +169,15 @@ def difference(first: Measurement, second: Measurement) -> float:
     """Return the largest relative difference between two gradients, their losses and their weights."""
     found = gradient_difference(first, second)
     if first.is_finite and second.is_finite:
-        for one, other in ((first.loss, second.loss), (first.weight, second.weight)):
-            # The terms of a loss may cancel, so a small loss is compared absolutely.
-            found = max(found, abs(one - other) / max(abs(one), abs(other), 1.0))
+        found = max(found, loss_difference(first, second))
     return found
+
+
+def loss_difference(first: Measurement, second: Measurement) -> float:
+    """Return the larger relative difference between two finite losses and between their weights."""
+    pairs = ((first.loss, second.loss), (first.weight, second.weight))
+    # The terms of a loss may cancel, so a small loss is compared absolutely.
+    return max(abs(one - other) / max(abs(one), abs(other), 1.0) for one, other in pairs)
 
 
 def tolerance(*measurements: Measurement, noise: float = 0.0) -> float:

@@ -2,25 +2,41 @@
 
 The gradient of some examples is compared with that of their two halves, weighted as the script has
 declared. Random numbers and batch statistics would differ between the two, so the body runs without
-noise. If the gradients differ, further probes tell whether some remaining noise explains that.
+noise. If the gradients differ, further probes tell whether rounding or other noise explains that.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from nodes.frameworks.data import Part, children, split_batch, summarize
 from nodes.frameworks.loop.body import Body
-from nodes.frameworks.loop.measurements import Measurement, combine, gradient_difference, tolerance
+from nodes.frameworks.loop.measurements import (
+    FAILED,
+    INCONCLUSIVE,
+    PASSED,
+    Measurement,
+    combine,
+    gradient_difference,
+    tolerance,
+)
+from nodes.frameworks.loop.rounding import (
+    PERTURBATIONS,
+    Distances,
+    distances,
+    is_settled,
+    judge,
+    largest,
+    perturb,
+)
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
-PASSED, INCONCLUSIVE, FAILED = range(3)
-"""The outcomes of a check, from the mildest."""
 MAX_EXAMPLES = 32
 """The most examples that are compared. A wrong weight shows best in a few."""
 MARGIN = 3.0
@@ -46,7 +62,6 @@ class SplitCheck:
 
     Attributes:
         load_failure: The verdict if the batch cannot be split at all, or else None.
-        rounding: After `measure`, the largest `Measurement.rounding` that it has seen.
     """
 
     def __init__(self, body: Body) -> None:
@@ -55,7 +70,9 @@ class SplitCheck:
         self._trials = self._choose_trials()
         self._parts = self._trials[0] if self._trials else []
         self.load_failure: Verdict | None = None
-        self.rounding = 0.0
+        self._measured: dict[Part, Measurement] = {}  # the trials may have halves in common
+        self._verdicts: dict[int, Verdict] = {}
+        self._is_precise = False
         try:
             self._loaded = [body.load(part) for part in self._parts]
         except UserError as error:
@@ -90,11 +107,26 @@ class SplitCheck:
             for start, at in cuts
         ]
 
-    def measure(self, noise: float, *, is_first: bool) -> Generator[Any, None, Verdict]:
+    def measure_share(
+        self, noise: float, rank: int, workers: int
+    ) -> Generator[Any, None, list[str]]:
+        """Execute one worker's share of a first check's trials, and name those that have passed."""
+        passed = []
+        for number in range(rank, len(self._trials), workers):
+            verdict = yield from self._run_trial(number, noise, is_first=True)
+            if verdict.outcome != PASSED:
+                break
+            passed.append(str(self._trials[number]))
+        return passed
+
+    def measure(
+        self, noise: float, passed: Collection[str], *, is_first: bool
+    ) -> Generator[Any, None, Verdict]:
         """Execute the probes, and return the verdict.
 
         Args:
-            noise: The difference between two repeats of a microbatch.
+            noise: The difference between two repeats of a microbatch, if the repeat check has failed.
+            passed: The results of all workers' `measure_share`. Those trials are left out.
             is_first: True in a loop's first check. A later check passes if it cannot measure
                 anything.
         """
@@ -102,15 +134,24 @@ class SplitCheck:
             if is_first and self._body.pieces()[0].stop < self._body.sizes[0]:
                 return Verdict(INCONCLUSIVE, "a microbatch has too few examples to be halved")
             return Verdict()
-        verdict = yield from self._try(noise, must_be_finite=is_first)
-        if not is_first:
-            return verdict
-        for parts in self._trials[1:]:
-            if verdict.outcome == PASSED:
-                self._parts = parts
-                self._loaded = [self._body.load(part) for part in parts]
-                verdict = yield from self._try(noise, must_be_finite=False)
-        return verdict
+        for number, parts in enumerate(self._trials if is_first else self._trials[:1]):
+            if str(parts) not in passed:
+                verdict = yield from self._run_trial(number, noise, is_first=is_first)
+                if verdict.outcome != PASSED:
+                    return verdict
+        return Verdict()
+
+    def _run_trial(
+        self, number: int, noise: float, *, is_first: bool
+    ) -> Generator[Any, None, Verdict]:
+        if number not in self._verdicts:
+            if self._parts != self._trials[number]:
+                self._parts = self._trials[number]
+                self._loaded = [self._body.load(part) for part in self._parts]
+            self._verdicts[number] = yield from self._try(
+                noise, must_be_finite=is_first and not number
+            )
+        return self._verdicts[number]
 
     def _try(self, noise: float, *, must_be_finite: bool) -> Generator[Any, None, Verdict]:
         """Return the verdict on the examples that are loaded."""
@@ -118,7 +159,6 @@ class SplitCheck:
         if not whole.is_finite:
             outcome = INCONCLUSIVE if must_be_finite else PASSED
             return Verdict(outcome, "the gradient of the examples that it has tried is not finite")
-        self.rounding = tolerance(whole, *halves)
         allowed = tolerance(whole, *halves, noise=noise)
         excuse = ""
         if _error(whole, halves) > allowed and self._is_data_random():
@@ -126,10 +166,36 @@ class SplitCheck:
                 excuse = "random numbers in the dataset"
             else:
                 self._loaded[1:] = cut
+                self._measured.clear()
                 whole, *halves = yield from self._probe_all()
-        if (error := _error(whole, halves)) <= allowed:
+        needs_noise = not (excuse or whole.has_batch_statistics)  # which are inconclusive anyway
+        if _error(whole, halves) > allowed and needs_noise and not self._is_precise:
+            self._is_precise = True
+            self._measured.clear()
+            whole, *halves = yield from self._probe_all()
+        error = _error(whole, halves)
+        if error <= allowed:
             return Verdict()
+        if needs_noise:
+            found = distances(whole, combine(halves, whole))
+            spread = yield from self._measure_noise(whole, found, allowed)
+            outcome = judge(found, spread, allowed)
+            if outcome == PASSED:
+                return Verdict()
+            if outcome == INCONCLUSIVE:
+                excuse = f"its noise of {spread.gradient:.1%}"
         return (yield from self._judge(whole, halves, error, allowed, excuse))
+
+    def _measure_noise(
+        self, whole: Measurement, found: Distances, allowed: float
+    ) -> Generator[Any, None, Distances]:
+        measure = partial(self._probe, self._parts[0], self._loaded[0])
+        noise = Distances()
+        for seed in PERTURBATIONS:
+            noise = largest(noise, (yield from perturb(measure, whole, seed)))
+            if is_settled(found, noise, allowed, seed):
+                break
+        return noise
 
     def _judge(
         self,
@@ -165,14 +231,17 @@ class SplitCheck:
         return Verdict(FAILED, finding)
 
     def _probe_all(self) -> Generator[Any, None, list[Measurement]]:
-        found = []
         for part, loaded in zip(self._parts, self._loaded, strict=True):
-            found.append((yield from self._probe(part, loaded)))
-        return found
+            if part not in self._measured:
+                self._measured[part] = yield from self._probe(part, loaded)
+        return [self._measured[part] for part in self._parts]
 
-    def _probe(self, part: Part, loaded: Any) -> Generator[Any, None, Measurement]:
+    def _probe(self, part: Part, loaded: Any, **fields: Any) -> Generator[Any, None, Measurement]:
+        fields.setdefault("is_precise", self._is_precise)
         try:
-            return (yield from self._body.measure(part, without_noise=True, loaded=loaded))
+            return (
+                yield from self._body.measure(part, without_noise=True, loaded=loaded, **fields)
+            )
         except GeneratorExit:  # a generator does not learn which exception the body has raised
             log.warning(
                 f"the script has left its loop while the run checked the loss on "

@@ -139,6 +139,8 @@ class Microbatch:
         is_probe: True if the body is executed for a check, and does not count for the step.
         without_noise: True in a probe for which the framework makes its random numbers constant, and
             avoids batch statistics, as far as it can.
+        is_precise: True in a probe for which the framework avoids TF32 and nondeterministic kernels.
+        perturbation: If not 0, the seed with which a precise probe gets other rounding errors.
         batch: The index of its batch in `Batch.sizes`.
         fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
         output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
@@ -166,6 +168,8 @@ class Microbatch:
     expected_calls: int = 0
     is_probe: bool = False
     without_noise: bool = False
+    is_precise: bool = False
+    perturbation: int = 0
     batch: int = 0
     fraction: float = 1.0
     output: Any = None

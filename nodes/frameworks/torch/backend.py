@@ -24,6 +24,7 @@ from nodes.frameworks.torch.buffers import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.noise import rounding_of, without_noise
+from nodes.frameworks.torch.precision import precisely
 from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
 from nodes.frameworks.torch.state import TORCH, attributes_of
@@ -212,10 +213,11 @@ class TorchBackend(Backend):
         if any(parameter.is_cuda for parameter in self._names):  # where it is cuDNN's default
             probe.rounding = max(probe.rounding, ROUNDING["tfloat32"])
         try:
-            if probe.without_noise:
-                with without_noise(self._modules.values(), probe):
-                    yield
-            else:
+            with contextlib.ExitStack() as stack:
+                if probe.is_precise:
+                    stack.enter_context(precisely(probe))
+                if probe.without_noise:
+                    stack.enter_context(without_noise(self._modules.values(), probe))
                 yield
         finally:
             for tensor, grad in self._unknown_grads.items():

@@ -31,23 +31,36 @@ def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
     An example's result then does not depend on the rest of its batch, as the split check requires.
     Remaining causes of differences, such as low precision, are recorded in ``probe``.
     """
-    modes: list[bool] = []
-
-    def use_running_statistics(module: Any, *_: object) -> None:
-        modes.append(module.training)
-        module.training = False
-
-    def restore_mode(module: Any, *_: object) -> None:
-        module.training = modes.pop()
-
     with contextlib.ExitStack() as stack:
-        for module in modules:  # these are hooks, because the block may call model.train()
+        for module in modules:
             if internals.is_batch_norm(module):
-                stack.enter_context(module.register_forward_pre_hook(use_running_statistics))
-                stack.enter_context(module.register_forward_hook(restore_mode, always_call=True))
+                stack.enter_context(_during_forward(module, "training", value=False))
+            elif isinstance(
+                module, torch.nn.RNNBase
+            ):  # a GPU fuses its dropout, and a CPU does not
+                stack.enter_context(_during_forward(module, "dropout", value=0.0))
         # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
         stack.enter_context(torch.compiler.set_stance("force_eager"))
         stack.enter_context(_ConstantNoise(probe))
+        yield
+
+
+@contextlib.contextmanager
+def _during_forward(module: Any, name: str, value: object) -> Iterator[None]:
+    """Override an attribute whenever a block calls a module, even after ``model.train()``."""
+    saved = []
+
+    def override(*_: object) -> None:
+        saved.append(getattr(module, name))
+        setattr(module, name, value)
+
+    def restore(*_: object) -> None:
+        setattr(module, name, saved.pop())
+
+    with (
+        module.register_forward_pre_hook(override),
+        module.register_forward_hook(restore, always_call=True),
+    ):
         yield
 
 
@@ -64,16 +77,28 @@ class _ConstantNoise(internals.DispatchMode):
         self, operator: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
-        if getattr(operator, "namespace", None) != "aten":
+        if getattr(operator, "namespace", None) not in ("aten", "flash_attn"):
             return operator(*args, **kwargs)
         name = operator.overloadpacket.__name__
         names = internals.argument_names(operator)
         given = dict(zip(names, args, strict=False)) | kwargs
+        # Unfused dropout keeps every unit here, but still divides by this share. Fused attention must
+        # do so too, because the device decides which of the two a model uses.
+        kept = 1 - given.get("dropout_p", 0.0)
+        is_scaled = 0 < kept < 1
+        is_backward = "backward" in name
+        if is_scaled and is_backward:
+            given[names[0]] = given[names[0]] / kept  # the gradient of the output
+            given["out"] = given["out"] * kept
         for rate in given.keys() & {"dropout", "dropout_p"}:  # of fused attention and RNNs
             given[rate] = 0.0
         result = operator(
             *(given[key] for key in names[: len(args)]), **{k: given[k] for k in kwargs}
         )
+        if is_scaled and not is_backward:
+            output = result[0] if isinstance(result, tuple) else result
+            if isinstance(output, torch.Tensor):
+                output.div_(kept)
         if torch.Tag.nondeterministic_seeded in operator.tags and self._draws < MAX_CONSTANT_DRAWS:
             self._draws += 1
             _make_constant(name, given, result)

@@ -29,6 +29,7 @@ from paramserver.errors import ParamserverError, UserError
 from paramserver.jax import JaxRun, prepare
 from tests.harness.gate import Gate
 from tests.harness.process import ROOT, Running
+from tests.harness.script_threads import Threads
 from tests.harness.scripts import script_with
 from tests.integration.frameworks import jax_mlp as mlp
 from tests.integration.frameworks.jax_mlp import Module, flatten
@@ -291,3 +292,36 @@ def test_nested_objects_are_seeded_and_exported(nest: Any, tmp_path: Path) -> No
     run._script._save(tmp_path / "state")
     export_model(tmp_path / "state", tmp_path / "model")
     assert list(load_file(tmp_path / "model")) == ["w"]
+
+
+@pytest.mark.parametrize("factor", [1.0, 2.0])
+def test_bfloat16_beside_float32_is_admitted_unless_its_loss_differs(
+    factor: float, tmp_path: Path
+) -> None:
+    random = np.random.default_rng(0)
+    weights = random.standard_normal((12, 64, 64), np.float32) * 0.18
+    inputs = random.standard_normal((16, 64), np.float32)
+    precisions = set()
+
+    def loss(params: Any, x: Any) -> Any:
+        precisions.add(jax.config.jax_default_matmul_precision)
+        x, _ = jax.lax.scan(lambda x, w: (jax.nn.relu(x @ w), None), x, params.astype(x.dtype))
+        return x[:, ::2].mean() - x[:, 1::2].mean()
+
+    gradient = jax.jit(jax.value_and_grad(loss))
+
+    def script(name: str) -> None:
+        run = prepare(params=jnp.asarray(weights), microbatches=2)
+        for batch in run.steps([inputs]):
+            for x in batch:
+                own = x if name == "a" else jnp.asarray(factor * x, jnp.bfloat16)
+                run.accumulate(*gradient(run.state.params, own), weight=len(x))
+        np.testing.assert_array_equal(run.state.params, weights)
+
+    workers = Threads(tmp_path, b=("prepare", 1)).run(script)
+    workers["a"].result()
+    assert "highest" in precisions
+    if factor == 1:
+        workers["b"].result()
+    else:
+        assert "does not reproduce" in str(workers["b"].exception())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.loop import AdapterOptions
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.measurements import Sketch
+from nodes.frameworks.settings import load_script_config
 from paramserver.errors import UserError
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.script_threads import Threads
@@ -144,6 +146,53 @@ def test_a_finding_in_one_worker_binds_no_other(
     workers = Threads(tmp_path, b=("prepare", 1)).run(script)
     assert [one.result() for one in workers.values()] == [[2] * 4] * 2
     assert "split" not in caplog.text
+
+
+@pytest.mark.parametrize("wrong", [None, 1, 5, 9])
+def test_the_workers_share_the_trials_and_lose_none(wrong: int | None, tmp_path: Path) -> None:
+    def script(_: str) -> int:
+        run = NumpyRun(Model(1))
+        executions = []
+        for batch in run.steps([X]):
+            for x in batch:
+                executions.append(len(x))
+                is_wrong = len(x) == 8 and x[0] == wrong  # which only one trial sees
+                run.backward(0.0, x.sum(0) if is_wrong else x.mean(0))
+        return executions.count(4)
+
+    workers = Threads(tmp_path, b=("prepare", 1)).run(script).values()
+    if wrong is None:
+        assert [one.result() for one in workers] == [3, 2]
+    else:
+        assert all("two halves" in str(one.exception()) for one in workers)
+
+
+@pytest.mark.parametrize("overridden", ["admission", "repeat", "split"])
+@pytest.mark.parametrize("failing", ["admission", "repeat", "split"])
+def test_warn_only_overrides_one_check(
+    failing: str, overridden: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def script(name: str) -> None:
+        run = NumpyRun(Model(1))
+        calls = itertools.count(1)
+        for batch in run.steps([X] * 2):
+            for x in batch:
+                factors = {"admission": 1 + (name == "b"), "repeat": next(calls), "split": len(x)}
+                run.backward(0.0, factors[failing] * x.mean(0))
+
+    joins: dict[str, Any] = {"b": ("prepare", 1)} if failing == "admission" else {}
+    threads = Threads(tmp_path, **joins)
+    for worker in threads.workers.values():
+        worker.settings = load_script_config([], {"warn_only": [overridden]})
+    with mock.patch.object(LocalGroup, "report_inexact") as report:
+        *_, youngest = threads.run(script).values()
+    if failing == overridden:
+        youngest.result()
+        assert "differs by" in caplog.text
+        report.assert_called_with(f"the {failing} check has failed under --warn-only")
+    else:
+        assert f"--warn-only {failing}" in str(youngest.exception())
+        report.assert_not_called()
 
 
 def test_a_sole_worker_gives_its_group_no_arrays(tmp_path: Path) -> None:
