@@ -95,6 +95,7 @@ nav:
           - reference/client-api.md
           - reference/task-api.md
           - reference/errors.md
+      - reference/drift.md
       - reference/files.md
       - reference/script-state.md
       - reference/script-checks.md

@@ -7,7 +7,7 @@ random streams of its own. All workers then learn what each microbatch made of t
   ``jax.lax.pmean``. They thus move once per step, however many microbatches there are.
 - The changes of a metric's total and count add up, and so do those of any other integer scalar.
 - Any other variable must get the same value from every microbatch, as that of spectral normalization
-  does. Otherwise no combination would be right, and the script is refused.
+  does, apart from rounding. Otherwise no combination would be right, and the script is refused.
 
 Parameters, an optimizer's state and the plain pytrees in ``run.state`` must not change at all.
 """
@@ -24,6 +24,7 @@ import numpy as np
 
 from nodes.frameworks.jax.state import JAX, is_kind, is_variable, named_leaves, value_of
 from nodes.frameworks.loop import Microbatch
+from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import encode
 from paramserver.errors import UserError
 
@@ -157,7 +158,7 @@ class Changes:
             elif is_additive:
                 start, *ends = jax.device_get([old, *values])
                 new = jnp.asarray(sum((end - start for end in ends), start))
-            elif not is_metric and are_equal(values):
+            elif not is_metric and (are_equal(values) or script_of(JAX).agree_on(name, values)):
                 new = values[0]
             else:
                 raise UserError(

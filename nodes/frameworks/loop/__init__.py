@@ -21,6 +21,7 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `newcomer` gets a worker ready while the others train, and `pace` tells whether it can catch up.
 - `workers` passes values between the workers, and `main_worker` passes on the main one's decisions.
 - `admission` checks that a newcomer computes what the others do, and `drift` that their state is equal.
+- `drift_bounds` decides whether rounding explains a difference in that state.
 - `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
 """
 

@@ -16,6 +16,7 @@ import logging
 import math
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -27,8 +28,10 @@ from nodes.frameworks.group import Total
 from nodes.frameworks.loop.admission import compare_examples, note_examples
 from nodes.frameworks.loop.backend import ModelTensors
 from nodes.frameworks.loop.context import StepContext
+from nodes.frameworks.loop.drift import OVERRIDE, differing
+from nodes.frameworks.loop.drift_bounds import are_close
 from nodes.frameworks.loop.sums import add_metrics, means_of
-from nodes.frameworks.state import decode, encode
+from nodes.frameworks.state import NUMPY, decode, encode
 from nodes.frameworks.state.frozen import MAX_COPIED_BYTES
 from paramserver.base import Floats
 from paramserver.config import Optimizer
@@ -253,20 +256,16 @@ class LocalRounds:
         for name, values in now.items():
             if name not in start or start[name].shape != values.shape:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
-        changed = [name for name in now if not np.array_equal(now[name], start[name])]
-        hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
-        originals = self._originals(tensors) if self._base else {}
-        thawed = [name for name in self._base if name in tensors and name not in originals]
-        own = _Note(
-            context.step,
-            self._path,
-            hashes | self._base,
-            changed + thawed,
-            self._examples,
-            self._sums,
-            self._probe,
-        )
-        notes = self._meet(own)
+        notes = self._meet(self._note(tensors, start, now))
+        if unequal := differing(*(note.start for note in notes.values())):
+            originals = self._originals(tensors)
+            for name in unequal:
+                if not all(name in note.start for note in notes.values()):
+                    raise UserError(f"only some workers have {name} at step {self._first}")
+                self._resynchronize(name, tensors[name][0], start, now, name in originals)
+            notes = self._meet(self._note(tensors, start, now))
+        own = notes[script.group.name]
+        changed = [name for name in own.changed if name in now]
         compare_examples(context, {name: note.compared for name, note in notes.items()})
         # A worker that fails during the sum may be in only some chunks of it, so the others repeat it.
         while True:
@@ -307,6 +306,21 @@ class LocalRounds:
         except (ParamserverError, SystemExit) as error:
             self._error = error
 
+    def _note(self, tensors: ModelTensors, start: dict[str, Any], now: dict[str, Any]) -> _Note:
+        changed = [name for name in now if not np.array_equal(now[name], start[name])]
+        hashes = {name: xxhash.xxh32_intdigest(one.tobytes()) for name, one in start.items()}
+        originals = self._originals(tensors) if self._base else {}
+        thawed = [name for name in self._base if name in tensors and name not in originals]
+        return _Note(
+            self._context.step,
+            self._path,
+            hashes | self._base,
+            changed + thawed,
+            self._examples,
+            self._sums,
+            self._probe,
+        )
+
     def _meet(self, own: _Note) -> dict[str, _Note]:
         """Return every worker's note, once it is certain that all have taken the same steps."""
         label = "the end of a round's steps"
@@ -326,14 +340,43 @@ class LocalRounds:
                     f"{name} and {first} have had different batches or loops before step {own.step}: "
                     f"all workers must load the same data, and {SAME_PATH}"
                 )
-            for key in (
-                key for key in note.start if note.start[key] != notes[first].start.get(key)
-            ):
-                raise UserError(
-                    f"{name} and {first} differ in {key} at step {self._first}. Between loops over "
-                    "steps, each worker must change it alike, and not only if run.is_main"
-                )
         return notes
+
+    def _resynchronize(
+        self, name: str, tensor: Any, start: dict[str, Any], now: dict[str, Any], is_original: bool
+    ) -> None:
+        """Give all workers the same ``start`` of a tensor: its original, or else the oldest worker's.
+
+        Raises:
+            UserError: Rounding does not explain the difference.
+        """
+        script = self._script
+        label = f"the start of {name} in a round"
+        if self._base.pop(name, None) is not None:
+            now[name] = script.framework.to_numpy(tensor)
+            start[name] = now[name]
+        produce = partial(encode, start[name], NUMPY)
+        packed = script.workers.from_oldest(label, produce if is_original else None)
+        packed = packed or script.workers.from_oldest(label, produce)
+        assert packed is not None
+        values = decode(packed, NUMPY)
+        is_close = are_close(start[name], values, script.framework.layout(tensor))
+        verdicts = script.exchange(label, is_close)
+        if all(verdicts.values()):
+            script.drift.note_rounding(name)
+        else:
+            wrong = min(verdicts, key=verdicts.__getitem__)
+            right = max(verdicts, key=verdicts.__getitem__)
+            reason = (
+                f"{wrong} and {right} differ in {name} at step {self._first}. Between loops over "
+                "steps, each worker must change it alike, and not only if run.is_main"
+            )
+            if not script.drift.tolerates(name, reason):
+                raise UserError(reason + OVERRIDE)
+        if np.array_equal(now[name], start[name]):
+            self._context.backend.assign(name, tensor, values)
+            now[name] = values
+        start[name] = values
 
     def _add(self, changes: Sequence[Floats], data: bytes) -> Total:
         """Add up the workers' changes. Each sends its own with its first part, and then zeros."""

@@ -33,6 +33,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import Cursor, Group, Joining, LocalGroup, Place, Readiness
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.drift import Drift
+from nodes.frameworks.loop.drift_bounds import agree
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
@@ -103,6 +104,7 @@ class Script:
         admission_seconds: The duration of the last admission check.
         loop_check_seconds: The duration of the last check of a loop over microbatches.
         kind: This worker's `Description.kind`.
+        drift: Compares the workers' state, and reports where they were resynchronized.
         scaling: The loss scale of the latest ``prepare``.
         saved: The boundary of the last state or preview that this worker has got.
         saved_source: The position in the data at which this worker has joined, until it is there.
@@ -134,7 +136,9 @@ class Script:
         self._place: Place = "prepare"
         self.saved: SavedBoundary
         self.budget, self.kind = Budget(), ""
-        self._drift = Drift(self.state, self.workers, self.budget)
+        self.drift = Drift(
+            self.state, self.workers, self.budget, only_warns="drift" in self.warn_only
+        )
         self.scaling = LossScaling()
         self.saved_source: Any = None
         self.check_state: Callable[[], Callable[[], None] | None] = lambda: None
@@ -189,6 +193,8 @@ class Script:
         del self.loops[1:]
         if is_first := self._position is None:
             self._position, self.kind = (), description.kind
+            fixed = description.microbatches or (self.settings and self.settings.train.microbatches)
+            self.drift.promises_identity = bool(fixed) and not self.takes_local_steps
             self._group.at_exit(self._save)
             if (path := self._group.join(description)) is not None:
                 self.workers.group = LocalGroup()
@@ -515,10 +521,19 @@ class Script:
         self.workers.joined_at = self.skipped_steps
         self.group.confirm()
 
-    def compare(self, *, always: bool = False) -> None:
+    def compare(self, *, always: bool = False) -> bool:
         """Check that the workers have the same objects; see `Drift.check`."""
-        if not self.workers.is_alone:
-            self._drift.check(self.kind, self.progress.steps, always=always)
+        if self.workers.is_alone:
+            return False
+        return self.drift.check(self.kind, self.progress.steps, always=always)
+
+    def agree_on(self, name: str, values: Sequence[Any]) -> bool:
+        """Return True if the first of the unequal ``values`` of a buffer may stand for all of them."""
+        if not agree(name, values, self.framework):
+            return self.drift.tolerates(name, f"the microbatches give {name} different values")
+        if not self.has_newcomers:  # whose kinds of device are not known yet
+            self.drift.note_rounding(name)
+        return True
 
     # Boundaries
 

@@ -170,6 +170,13 @@ class Framework:
         """Return the parameters of a model, or those of an optimizer if it refers to them."""
         return ()
 
+    def elementwise_parameters(self, value: Any) -> Iterable[Any]:
+        """Return the parameters that an optimizer is known to update element by element, in float32.
+
+        All devices compute nearly the same update for them, and an earlier error does not grow.
+        """
+        return ()
+
     def capture(self, value: Any) -> tuple[str, Any] | None:
         """Return the kind of an object and its state as a tree, or None if the object is unknown.
 

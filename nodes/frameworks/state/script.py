@@ -15,7 +15,6 @@ from collections.abc import (
     Callable,
     Collection,
     Hashable,
-    Iterable,
     Mapping,
     Sequence,
 )
@@ -405,7 +404,7 @@ class ScriptState:
         originals = self.frozen.originals(self.named_objects())
         return {
             name: originals.checksum(value, name) or self._checksum(value)
-            for name, value in self._leaves().items()
+            for name, value in self.leaves().items()
         }
 
     def originals(self, checksums: Mapping[str, int]) -> set[str]:
@@ -413,7 +412,7 @@ class ScriptState:
         initial = self.frozen.initial(self.named_objects())
         return {
             name
-            for name, value in self._leaves().items()
+            for name, value in self.leaves().items()
             if name in checksums and initial.checksum(value, name) == checksums[name]
         }
 
@@ -434,7 +433,7 @@ class ScriptState:
             for name, value in self.named_variables().items()
         }
 
-    def pack_values(self, values: Mapping[str, Any], only: Iterable[str] | None = None) -> bytes:
+    def pack_values(self, values: Mapping[str, Any], only: Collection[str] | None = None) -> bytes:
         """Serialize part of the script's registered state, for other workers to pass to `load_values`.
 
         Args:
@@ -444,7 +443,7 @@ class ScriptState:
         """
         framework, wanted = self.framework, None
         if only is not None:
-            leaves = map(self._leaves().get, only)
+            leaves = map(self.leaves().get, only)
             wanted = {framework.address(one) for one in leaves if framework.is_tensor(one)}
         tensors: list[Any] = []
         indices: dict[Hashable, int] = {}
@@ -456,7 +455,9 @@ class ScriptState:
             if checksum is not None:
                 return [checksum]
             address = framework.address(tensor)
-            if address not in indices and (wanted is None or address in wanted):
+            # If a state_dict() makes copies, only their names identify them.
+            is_wanted = wanted is None or address in wanted or name in (only or ())
+            if is_wanted and address not in indices:
                 indices[address] = len(tensors)
                 tensors.append(framework.to_bytes(tensor).data)
             return indices.get(address)
@@ -473,6 +474,36 @@ class ScriptState:
         return self.pack_values(
             {k: v for k, v in self.named_objects().items() if k in owners}, names
         )
+
+    def copied_leaves(self, leaves: Mapping[str, Any]) -> set[str]:
+        """Return those of the `leaves` that are only copies, which a ``state_dict()`` has made."""
+        address = self.framework.address
+        return {
+            name
+            for name, value in self.leaves().items()
+            if self.framework.is_tensor(value)
+            and name in leaves
+            and address(value) != address(leaves[name])
+        }
+
+    def overwrite(self, changes: Sequence[tuple[Any, Bytes]]) -> None:
+        """Give some tensors of the state new bytes. An immutable one is replaced wherever it occurs."""
+        framework = self.framework
+        replaced = {
+            framework.address(tensor): data
+            for tensor, data in changes
+            if framework.from_bytes(data, framework.layout(tensor), tensor) is not tensor
+        }
+        if not replaced:
+            return
+        packer = Packer(framework, lambda tensor, _: framework.address(tensor), identities=True)
+        unpacker = Unpacker(framework, lambda address, *_: replaced.get(address))
+        objects = self.named_objects()
+        for name, node, _ in self._pack(packer, objects | self.named_variables()):
+            if name in objects:
+                unpacker.unpack(node, objects[name], name)
+            else:
+                self._load_variable(unpacker, name, node, in_place=True)
 
     def pack_small(self, max_bytes: int, *, with_objects: bool) -> tuple[bytes, list[str]]:
         """Serialize the small values of the state, for a worker that later catches up to this point.
@@ -552,7 +583,8 @@ class ScriptState:
         plain = {label: vars(attributes.owner) for label, attributes in self._plain.items()}
         return {_RUN_STATE: vars(self.variables)} | plain
 
-    def _leaves(self) -> dict[str, Any]:
+    def leaves(self) -> dict[str, Any]:
+        """Return the tensors and scalars that `checksums` hashes, by name."""
         framework, found = self.framework, {}
         seen: set[Hashable] = set()
         for label, root in self.named_objects().items():

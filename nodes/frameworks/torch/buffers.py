@@ -7,7 +7,7 @@ learn what each microbatch made of them:
   order. An exponential average is linear, so that result follows from the separate ones.
 - The changes of an integer scalar, which is a counter, add up.
 - Any other buffer must get the same value from every microbatch, as that of spectral normalization
-  does. Otherwise no combination would be right, and the script is refused.
+  does, apart from rounding. Otherwise no combination would be right, and the script is refused.
 
 A buffer that is not persistent is left to each worker if it is a cache, and may be a counter of any
 shape and type; see `buffer_watch`.
@@ -23,8 +23,10 @@ from typing import Any
 import torch
 
 from nodes.frameworks.loop import Microbatch
+from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffer_watch import BufferWatch
+from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
@@ -176,7 +178,10 @@ class Buffers:
                 values = [value.to(old.device) for value in values]
             if old is not None and not old.dim() and old.dtype in (torch.int32, torch.int64):
                 values = [old + sum(value - old for value in values)]
-            if any(value is None or not torch.equal(value, values[0]) for value in values[1:]):
+            if any(value is None for value in values) or not (
+                all(torch.equal(value, values[0].to(value.device)) for value in values[1:])
+                or script_of(TORCH).agree_on(key, values)
+            ):
                 raise UserError(
                     f"the microbatches give the buffer {key} different values, as the observers of "
                     "quantization-aware training and queues of examples do, and no combination of "

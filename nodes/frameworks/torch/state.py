@@ -34,6 +34,10 @@ MAX_ENTRIES = 1000
 MAX_SAVED_CONSTANT_BYTES = 16 << 10
 """A buffer up to this size is always saved, so that the workers need not create it alike."""
 _NUMBERS = (bool, int, float, type(None))
+_ELEMENTWISE = [
+    getattr(torch.optim, name)
+    for name in ("SGD", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "Adagrad", "RMSprop")
+]
 
 
 def _parameters(optimizer: Any) -> dict[int, Any]:
@@ -196,6 +200,15 @@ class _Torch(Framework):
         if isinstance(value, torch.optim.Optimizer):
             return _parameters(value).values()
         return list(value.parameters())
+
+    def elementwise_parameters(self, value: Any) -> Iterable[Any]:
+        if type(value) not in _ELEMENTWISE:
+            return
+        for group in value.param_groups:
+            # An adaptive optimizer with an L2 penalty makes unused weights oscillate chaotically.
+            is_stable = type(value) in (torch.optim.SGD, torch.optim.AdamW)
+            if is_stable or not group["weight_decay"]:
+                yield from (one for one in group["params"] if one.dtype == torch.float32)
 
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if tensors.has_parts(value):

@@ -325,3 +325,25 @@ def test_bfloat16_beside_float32_is_admitted_unless_its_loss_differs(
         workers["b"].result()
     else:
         assert "does not reproduce" in str(workers["b"].exception())
+
+
+@pytest.mark.parametrize("error", [2e-7, 1e-3])
+def test_workers_are_made_equal_if_they_differ_by_rounding(error: float, tmp_path: Path) -> None:
+    def script(name: str) -> list[float]:
+        module: Any = Module(w=mlp.Param(jnp.ones(())), norm=mlp.Variable(jnp.zeros(())))
+        run = prepare(module, params={"w": jnp.ones(())})
+        for batch in run.steps([X]):
+            for x in batch:
+                run.accumulate(*square(module.w.value, x))
+                module.norm.value = jnp.float32(1 + 2e-7 * (name == "b"))
+        if name == "b":
+            module.w.value += error
+            run.state.params = {"w": run.state.params["w"] + error}
+        run.evaluate([X], len)
+        return [float(one) for one in (module.w.value, module.norm.value, run.state.params["w"])]
+
+    result = Threads(tmp_path, b=("prepare", 1)).run(script)["b"]
+    if error > 1e-6:
+        assert "differ in Module.w" in str(result.exception())
+    else:
+        assert result.result() == [1.0, 1.0, 1.0]

@@ -216,6 +216,17 @@ def test_workers_that_begin_a_round_with_different_weights_are_refused(tmp_path:
         Cluster(tmp_path).run(script)["a"].result()
 
 
+def test_workers_that_begin_a_round_with_rounded_weights_are_made_equal(tmp_path: Path) -> None:
+    def script(name: str) -> bytes:
+        model = Model(2)
+        run = NumpyRun(model)
+        model.weights += 1 + 2e-7 * (name == "b")
+        list(run.steps(1))
+        return model.weights.tobytes()
+
+    assert len({one.result() for one in Cluster(tmp_path).run(script).values()}) == 1
+
+
 def test_a_loop_that_ends_with_a_break_counts_as_an_epoch(tmp_path: Path) -> None:
     def script(name: str) -> int:
         run = NumpyRun(Model(2))

@@ -1,0 +1,181 @@
+"""Rounding in a PyTorch script's state costs no worker, but a small real difference is refused."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import paramserver.torch
+from paramserver.errors import UserError
+from tests.harness.script_threads import Threads
+
+pytestmark = pytest.mark.usefixtures("several_runs")
+
+WIDTH = 32
+
+
+@dataclass
+class Worker:
+    """What a test may change after a step. Only one of the two workers ``is_odd``."""
+
+    is_odd: bool
+    step: int
+    model: Any
+    optimizer: Any
+    scheduler: Any
+
+
+def linear() -> Any:
+    return nn.Linear(WIDTH, WIDTH, bias=False)
+
+
+def train(
+    directory: Path,
+    change: Callable[[Worker], object],
+    *,
+    is_unlike: bool,
+    new_model: Callable[[], Any] = linear,
+    new_optimizer: Callable[[Any], Any] = torch.optim.AdamW,
+    steps: int = 8,
+) -> tuple[Any, Any]:
+    """Train on two workers, which must end with equal bits. Return the first and the last model."""
+    torch.manual_seed(0)
+    initial = new_model()
+    batches = list(torch.randn(steps, 8, WIDTH).to(next(initial.parameters()).dtype))
+
+    def script(name: str) -> Any:
+        model = copy.deepcopy(initial)
+        optimizer = new_optimizer(model.parameters())
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1)
+        run = paramserver.torch.prepare(model, optimizer, scheduler, microbatches=2)
+        run._script.kind = name if is_unlike else "cpu"
+        run._script.budget.spend("drift", -1000.0)  # no check is skipped on a slow machine
+        for batch in run.steps(batches):
+            optimizer.zero_grad()
+            for x in batch:
+                run.backward((model(x) - x).square().mean())
+            with torch.no_grad():
+                if run.step:  # a newcomer that differs would only be turned away
+                    change(Worker(name == "a", run.step, model, optimizer, scheduler))
+            optimizer.step()
+        return model, repr(scheduler.state_dict())
+
+    first, second = (
+        one.result() for one in Threads(directory, b=("prepare", 1)).run(script).values()
+    )
+    torch.testing.assert_close(first[0].state_dict(), second[0].state_dict(), rtol=0, atol=0)
+    assert first[1] == second[1]
+    return initial, first[0]
+
+
+MISTAKES: dict[str, Callable[[Worker], object]] = {
+    "rate": lambda w: w.optimizer.param_groups[0].update(lr=1.001e-3),
+    "decay": lambda w: w.model.weight.mul_(1 - 1e-5),
+    "clamp": lambda w: w.model.weight.clamp_(-0.175, 0.175),
+    "row": lambda w: w.model.weight[3].add_(1e-4),
+    "scheduler": lambda w: w.scheduler.step(1 / w.step),
+}
+
+
+@pytest.mark.parametrize("is_unlike", [False, True])
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_small_real_difference_is_refused(mistake: str, is_unlike: bool, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="a and b differ in"):
+        train(tmp_path, lambda w: w.is_odd and MISTAKES[mistake](w), is_unlike=is_unlike)
+
+
+def test_the_last_place_of_bfloat16_does_not_hide_a_decay(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"differ in Linear\.weight after 2 steps"):
+        train(
+            tmp_path,
+            lambda w: w.is_odd and w.model.weight.mul_(0.995),
+            is_unlike=False,
+            new_model=lambda: linear().bfloat16(),
+        )
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_base_gets_its_original_back_after_a_merge(
+    dtype: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def merge(worker: Worker) -> None:
+        if worker.is_odd:
+            delta = 5 * worker.model[1].weight
+            worker.model[0].weight.data.add_(delta).sub_(delta)
+
+    def new_model() -> Any:
+        return nn.Sequential(linear().requires_grad_(False), linear()).to(dtype)
+
+    initial, final = train(tmp_path, merge, is_unlike=False, new_model=new_model)
+    assert initial[0].weight.equal(final[0].weight)
+    assert "Sequential.0.weight differed by rounding" in caplog.text
+
+
+@pytest.mark.parametrize(("is_unlike", "noise"), [(False, 1e-7), (False, 2e-3), (True, 2e-2)])
+@pytest.mark.parametrize("tie_at", [3, 4], ids=["a counter flips", "the rate changes"])
+def test_a_noisy_validation_may_break_a_tie(
+    is_unlike: bool, noise: float, tie_at: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def validate(worker: Worker) -> None:
+        if 2 <= worker.step < tie_at:
+            worker.scheduler.step(1.0)
+        elif worker.step == tie_at:
+            worker.scheduler.step(0.9999 + (noise if worker.is_odd else -noise))
+
+    train(tmp_path, validate, is_unlike=is_unlike)
+    assert ("near tie" in caplog.text) == (tie_at == 4)
+
+
+@pytest.mark.parametrize("is_unlike", [False, True])
+def test_spectral_normalization_may_round_differently(is_unlike: bool, tmp_path: Path) -> None:
+    def round_weights(worker: Worker) -> None:
+        next(worker.model.parameters())[::2].mul_(1 + 2e-7 * worker.is_odd)
+
+    def new_model() -> Any:
+        return nn.utils.parametrizations.spectral_norm(linear())
+
+    train(tmp_path, round_weights, is_unlike=is_unlike, new_model=new_model)
+
+
+def eight_bits(parameters: Any) -> Any:
+    return pytest.importorskip("torchao.optim").AdamW8bit(parameters, bf16_stochastic_round=True)
+
+
+@pytest.mark.parametrize(
+    ("new_optimizer", "dtype", "noise"),
+    [
+        (torch.optim.AdamW, torch.float32, 1e-6),
+        (torch.optim.Muon, torch.float32, 4e-3),
+        (eight_bits, torch.bfloat16, 4e-3),
+    ],
+)
+def test_unlike_devices_may_compute_other_updates(
+    new_optimizer: Any, dtype: Any, noise: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def disturb(worker: Worker) -> None:
+        torch.manual_seed(2 * worker.step + worker.is_odd)
+        for parameter in worker.model.parameters():
+            parameter.grad.mul_(1 + noise * torch.randn_like(parameter))
+
+    def new_model() -> Any:
+        model = nn.Sequential(nn.Linear(WIDTH, 128, bias=False), nn.Linear(128, WIDTH, bias=False))
+        nn.init.zeros_(model[1].weight)
+        return model.to(dtype)
+
+    with torch.compiler.set_stance("force_eager"):
+        train(
+            tmp_path,
+            disturb,
+            is_unlike=True,
+            new_model=new_model,
+            new_optimizer=new_optimizer,
+            steps=8,
+        )
+    assert "round differently" in caplog.text
