@@ -24,7 +24,7 @@ from nodes.frameworks.messages import SETUP, ReportScript, ScriptDirective
 from nodes.frameworks.state import ScriptState, suspects
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.peer import WorkerPeer
-from paramserver.errors import ModelTooLarge, NotReady, UserError
+from paramserver.errors import NotReady, UserError
 
 log = logging.getLogger(__name__)
 
@@ -137,7 +137,7 @@ class RehearsalGroup(ClusterGroup):
         for line in report.lines:
             if line.step != SETUP:
                 self._journal.append(JournalEntry("line", self._pid, line.step, text=line.text))
-        if report.end is not None and report.end.cause == ModelTooLarge.__name__:
+        if report.end is not None and report.end.is_out_of_memory:
             self._record("out_of_memory", report.end.error)
         elif report.end is not None and report.end.exit_code:
             self._record(report.rejection or "failed", report.end.error)

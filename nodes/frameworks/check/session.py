@@ -175,6 +175,9 @@ class CheckSession:
                 journal.append(JournalEntry("warning", text=line.removeprefix("warning: ")))
         if journal.read("out_of_memory"):
             return Observation(journal.read(), error="a worker has run out of memory")
+        if not journal.read("turned_away", "deferred", "failed"):  # a crash leaves no record
+            for name, reason in result.turned_away.items():
+                journal.append(JournalEntry("undecided", text=f"{name} was given up: {reason}"))
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)

@@ -5,7 +5,7 @@ the step would depend on which worker computes what. For the *split check*, see 
 
 Every worker measures, and all adopt the mildest findings: a fault of the script shows in each worker,
 whereas that of one worker must not harm the others. A finding refuses the script in its first step.
-Later it is a warning, because hours of training may be at stake.
+Later it is a warning, because hours of training may be at stake, except under ``paramserver check``.
 """
 
 from __future__ import annotations
@@ -255,7 +255,7 @@ class LoopChecks:
             "split": verdict.outcome == FAILED and (not can_go_on or "split" in warn_only),
         }
         fatal = [check for check in failed if failed[check] and check not in warn_only]
-        refuses = bool(fatal) and not context.step
+        refuses = bool(fatal) and (not context.step or self._script.rehearsal is not None)
         for check in warn_only:
             if failed.get(check):
                 context.note_override(check)

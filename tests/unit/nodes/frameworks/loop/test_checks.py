@@ -67,6 +67,17 @@ def test_microbatches_from_the_command_line_only_warn(caplog: pytest.LogCaptureF
     assert caplog.text.count('reduction="sum" with it') == 1
 
 
+def test_a_rehearsal_refuses_a_later_failure_too() -> None:
+    group = LocalGroup()
+    vars(group).update(
+        microbatches=2, begin_phase=mock.Mock(), undecided=mock.Mock(), cut=lambda *_: 8
+    )
+    with new_script(group):
+        run = NumpyRun(Model(1))
+        with pytest.raises(UserError, match='reduction="sum"'):
+            train(run, lambda: run.step >= 2, steps=8)
+
+
 def test_a_later_failure_fixes_the_split_also_for_a_resume(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
