@@ -91,5 +91,5 @@ def _stand_in(value: Any, copies: dict[int, Any]) -> Any:
 def _is_plain_class(cls: Any) -> bool:
     """Return True if an instance is no more than its attributes, and closes none when it is freed."""
     return cls.__new__ is object.__new__ and not (
-        hasattr(cls, "__del__") or getattr(cls, "__slots__", ())
+        hasattr(cls, "__del__") or getattr(cls, "__slots__", False)
     )

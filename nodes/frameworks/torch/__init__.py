@@ -8,7 +8,8 @@ The part that does not depend on the framework is in `nodes.frameworks.loop`.
 - `transfers` moves gradients between a device and the host.
 - `buffer_watch` notices the changes to one buffer, and tells a cache from a counter.
 - `loading` loads this worker's microbatches with the settings of the script's ``DataLoader``.
-- `state` converts tensors, modules and optimizers for the state file.
+- `state` converts tensors, modules and optimizers for the state file. `tensors` takes subclasses
+  apart for it, and `frozen` and `spent_gradients` find what it can leave out.
 - `devices` translates between the workers' devices, and has their random generators.
 - `embedding` has the modules whose rows are on the shards. `row_sources` and `sparse_tables` supply
   those rows and collect their gradients.

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from nodes.frameworks.state import Framework, Layout, contents, is_generator
+from nodes.frameworks.state import Framework, Layout, is_generator
 from nodes.frameworks.state.framework import (
     ACCELERATOR,
     CPU,
@@ -25,14 +25,12 @@ from nodes.frameworks.state.framework import (
 from nodes.frameworks.state.trees import is_user_defined
 from nodes.frameworks.state.variables import MAX_ATTRIBUTE_BYTES, fingerprint
 from nodes.frameworks.torch import devices, internals, spent_gradients, tensors
-from nodes.frameworks.torch.embedding import row_modules
+from nodes.frameworks.torch.frozen import frozen_entries
 from nodes.frameworks.torch.internals import plain_name
 from nodes.frameworks.torch.row_sources import RunRows
 
 MAX_ENTRIES = 1000
 """A module's list or dict with more entries is taken for set-up, such as a vocabulary."""
-MAX_SAVED_CONSTANT_BYTES = 16 << 10
-"""A buffer up to this size is always saved, so that the workers need not create it alike."""
 _NUMBERS = (bool, int, float, type(None))
 _ELEMENTWISE = [
     getattr(torch.optim, name)
@@ -282,7 +280,7 @@ class _Torch(Framework):
         if not isinstance(value, torch.nn.Module):
             return {}
         with RunRows.hidden():
-            return {plain_name(name): entry for name, entry in _frozen_entries(value).items()}
+            return {plain_name(name): entry for name, entry in frozen_entries(value).items()}
 
     def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> None:
         spent_gradients.watch_gradients(optimizer, in_steps=in_steps)
@@ -329,34 +327,6 @@ def attributes_of(module: Any) -> dict[str, Any]:
         if type(value) in (bool, int, float) or (not is_private and _is_data(value)):
             found[key] = value
     return found | {"training": module.training, "(class)": _signature(module)}
-
-
-def _frozen_entries(model: Any) -> dict[str, Any]:
-    """Return a model's frozen parameters and rows, and the constants that belong to such a base."""
-    parameters = dict(model.named_parameters(remove_duplicate=False))
-    buffers = dict(model.named_buffers(remove_duplicate=False))
-    state = model.state_dict(keep_vars=True)
-    frozen = {name: one for name, one in model.named_parameters() if not one.requires_grad}
-    owners = {*frozen, *(name.rpartition(".")[0] for name in frozen)}
-    for name, entry in state.items():
-        # Quantized layers add entries such as "SCB", "weight.absmax" and "weight.quant_state.nf4".
-        if name not in parameters and name not in buffers:
-            parent = name.rpartition(".")[0]
-            is_packed = any(getattr(one, "is_quantized", False) for one in contents([entry]))
-            if is_packed or parent in owners or parent.rpartition(".")[0] in frozen:
-                frozen[name] = entry
-    for name, buffer in buffers.items() if frozen else ():
-        if (
-            torch.nn.parameter.is_lazy(buffer)
-            or buffer.numel() * buffer.itemsize <= MAX_SAVED_CONSTANT_BYTES
-        ):
-            continue
-        # A cache of floats, such as a table of sines, has other last bits on another device.
-        if name in state or not (buffer.is_floating_point() or buffer.is_complex()):
-            frozen[name] = buffer
-    for name, module in row_modules(model).items():
-        frozen |= {f"{name}.{key}": one for key, one in module.source.tensors().items()}
-    return frozen
 
 
 def _capture_module(module: Any) -> dict[str, Any]:

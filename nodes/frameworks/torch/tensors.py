@@ -85,7 +85,8 @@ def restore_subclass(tree: Any, into: Any) -> Any:
         return None
     elif any(getattr(into, key, None) is not one for key, one in inner.items()):
         device = max(inner.values(), key=torch.numel).device
-        into = internals.new_wrapper(cls, *local["layout"], device)
+        shape, strides, dtype = local["layout"]
+        into = internals.new_wrapper(cls, shape, strides, dtype, device)
     for key, value in {**inner, **local["attributes"]}.items():
         object.__setattr__(into, key, value)
     if local["trainable"]:
@@ -113,9 +114,10 @@ def capture_quantized(tensor: Any) -> dict[str, Any]:
 
 def restore_quantized(tree: Any) -> Any:
     """Return a new tensor from the result of `capture_quantized`."""
+    axis, shape, dtype = tree[LOCAL]
     integers = tree[ELEMENTS].contiguous()
     tensor = internals.empty_quantized(
-        tree["scale"], tree["zero_point"], *tree[LOCAL], integers.device
+        tree["scale"], tree["zero_point"], axis, shape, dtype, integers.device
     )
     tensor.untyped_storage().copy_(integers.untyped_storage())
     return tensor
