@@ -82,3 +82,32 @@ def test_no_class_uses_the_private_names_of_another() -> None:
                         uses.append((module, name, ast.unparse(node)))
     ours -= ALSO_IN_LIBRARIES
     assert [(module, use) for module, name, use in uses if name in ours] == []
+
+
+def private_names(tree: ast.Module) -> Iterator[tuple[str, str]]:
+    """Yield each private name that a module takes from elsewhere, with the code that does so."""
+    for module in imports(tree):
+        yield from ((name, module) for name in re.findall(r"\b_[a-zA-Z]\w*", module))
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(ast.Name("self" | "cls")):
+                pass
+            case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(str(name)):
+                if re.fullmatch(r"_[a-zA-Z][\w.]*", name):
+                    yield name, ast.unparse(node)
+
+
+def test_one_module_uses_the_private_names_of_pytorch() -> None:
+    """Outside `nodes.frameworks.torch`, an unknown private name may be another library's."""
+    internals = "nodes.frameworks.torch.internals"
+    known = dict(private_names(MODULES[internals])).keys() - {"_version"}  # a logger has one too
+    # PyTorch documents the first two for subclasses to override. The others are not PyTorch's.
+    allowed = {"_save_to_state_dict", "_load_from_state_dict", "_replace", "_Indices", "_like"}
+    found = [
+        (module, code)
+        for module, tree in MODULES.items()
+        for name, code in private_names(tree)
+        if module != internals and name not in allowed
+        if name in known or code.startswith("torch.") or ".torch." in module
+    ]
+    assert found == []
