@@ -304,5 +304,6 @@ torch.Tensor.is_pinned = _is_pinned
 torch.UntypedStorage.clone = _copy_storage
 torch.UntypedStorage.to = _copy_storage
 torch.accelerator.current_stream = lambda *_: _stream
+torch.accelerator.empty_cache = lambda: None
 torch.accelerator.synchronize = _stream.synchronize
 transfers._ASYNCHRONOUS += ("sim",)

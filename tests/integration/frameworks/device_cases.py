@@ -104,10 +104,11 @@ def test_diloco(older: str, younger: str, tmp_path: Path) -> None:
 )
 def test_an_adapter(name: str, older: str, younger: str, tmp_path: Path) -> None:
     with libraries_on_the_workers_device():
+        with new_script():
+            expected = execute(name, "cpu")
         threads = UnlikeThreads(tmp_path, b=("step", 1))
         found = threads.results(partial(execute, name), older, younger)
-        with new_script():
-            assert_close(found, [execute(name, "cpu")] * 2)
+    assert_close(found, [expected] * 2)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
