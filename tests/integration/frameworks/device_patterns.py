@@ -91,6 +91,7 @@ def a_worker_without_work(device: str) -> Any:
 @pattern
 def hidden_state(device: str) -> Any:
     model = nn.RNN(6, 4).to(device)
+    model.weight_ih_l0.requires_grad_(False)
     optimizer = torch.optim.Adam(model.parameters(), 0.01, fused=device == "cpu")
     data = torch.randn(5, 8, 2, 6).to(device)
     run = prepare(model, optimizer, microbatches=4)
@@ -118,6 +119,7 @@ def the_main_worker_decides(device: str) -> Any:
     train = loader()
     run = prepare(model, optimizer, trainer, microbatches=2)
     run.state.best = math.inf
+    run.state.device = None
     run.state.bias = torch.zeros(4, device=device)
     run.state.history = [(torch.zeros(4), torch.zeros(4, dtype=torch.long, device=device))]
     for _ in run.epochs(2):

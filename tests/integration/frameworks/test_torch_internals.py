@@ -143,6 +143,18 @@ def test_a_scheduler_reads_whether_its_optimizer_has_stepped() -> None:
         scheduler.step()
 
 
+def test_a_scaler_remembers_an_optimizer_until_its_update() -> None:
+    scaler = torch.amp.GradScaler("cpu")
+    weight = torch.ones(1, requires_grad=True)
+    optimizer = torch.optim.SGD([weight])
+    for method in (scaler.unscale_, scaler.step):
+        scaler.scale(weight).backward()
+        assert not internals.has_unscaled(scaler, optimizer)
+        method(optimizer)
+        assert internals.has_unscaled(scaler, optimizer)
+        scaler.update()
+
+
 def test_the_scale_is_a_tensor() -> None:
     scaler = torch.amp.GradScaler("cpu", 8.0)
     assert scaler.scale(torch.ones(())).equal(internals.scale_of(scaler))
