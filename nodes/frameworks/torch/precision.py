@@ -143,7 +143,8 @@ class _Products(internals.DispatchMode):
         for factor in scaled:
             if factor.dtype == torch.float32:  # which may have been widened
                 unit = 1 << MISSING_BITS.get(precision, SUMMATION_BITS)
-                factor.view(torch.int32).add_(unit // 2).bitwise_and_(-unit)
+                bits = factor.view(torch.int32)
+                bits.add_(unit // 2).bitwise_and_(bits.new_full((), -unit))
         return scaled
 
 
