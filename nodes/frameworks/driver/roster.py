@@ -134,6 +134,7 @@ class Roster:
         self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
         self._failures: Counter[str] = Counter()
         self._size_limits: dict[str, SizeLimit] = {}
+        self._shortage_steps: dict[str, int] = {}
         self._rejections: deque[_Rejection] = deque(maxlen=MAX_WORKERS)  # not announced yet
         self._said: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._dismissal: ScriptEnd | None = None
@@ -293,11 +294,20 @@ class Roster:
             self.turned_away[name] = reason
 
     def _record_shortage(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        """Keep the limit of a worker that has run out of memory. Without one, it must leave."""
+        """Keep the limit of a worker that has run out of memory. Without one, it must leave.
+
+        A worker that has trained for long starts again all the same, because a new process cures a leak
+        or fragmented memory. It leaves if that process gets no further than the last one.
+        """
         name = worker.report.name
         if end.size_limit is not None and len(self._size_limits) < MAX_WORKERS:
             self._size_limits[name] = end.size_limit
             self._say(f"{name}: {end.error}")
+            return
+        has_lasted = worker.accepted_at is not None and now - worker.accepted_at >= HEALTHY_AFTER
+        if has_lasted and worker.report.step > self._shortage_steps.get(name, 0):
+            self._shortage_steps[name] = worker.report.step
+            self._say(f"{name} starts again, in case its memory has leaked: {end.error}")
             return
         self._turn_away(worker, end)
         self._name_in_result(name, end.error)

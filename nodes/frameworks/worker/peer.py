@@ -321,11 +321,11 @@ class WorkerPeer:
                 self._restart_with = {}
 
     async def _leave_for_memory(self, replica: ScriptReplica, end: ScriptEnd) -> None:
-        """Leave the run, and restart the script if it may go on with smaller microbatches."""
+        """Leave the run, and restart the script unless the driver turns this worker away."""
         # The driver hears first, so that it begins no attempt for which no worker is left.
         directive = await self._send(end, last=True)
         await replica.leave_for_memory()
-        if directive.end is None and end.size_limit is not None:
+        if directive.end is None:
             echo(end.error)
             self._restart_with = {}
 

@@ -254,3 +254,22 @@ def test_every_worker_that_was_turned_away_is_named() -> None:
     }
     assert roster.turned_away.keys() == expected.keys()
     assert all(text in roster.turned_away[name] for name, text in expected.items())
+
+
+@pytest.mark.parametrize(
+    ("seconds", "steps", "stays"),
+    [(60, [50], [False]), (700, [50, 90], [True, True]), (700, [50, 50], [True, False])],
+    ids=["too-large", "leak", "one-long-batch"],
+)
+def test_worker_that_cannot_shrink_starts_again_only_after_long_progress(
+    seconds: int, steps: list[int], stays: list[bool]
+) -> None:
+    roster = training("a", "b")
+    end = ScriptEnd(2, "out of memory", cause="ModelTooLarge")
+    found = []
+    for attempt, step in enumerate(steps, start=1):
+        roster.record(report("a", attempt), SCRIPT, (attempt - 1) * seconds)
+        failure = report("a", attempt, step=step, end=end, last=True)
+        found.append(roster.record(failure, None, attempt * seconds).end is None)
+    assert found == stays
+    assert ("a" in roster.turned_away) != stays[-1]
