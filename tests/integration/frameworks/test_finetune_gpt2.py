@@ -102,7 +102,7 @@ def assert_has_final_weights(model: Any, directory: Path, names: set[str]) -> No
     assert all(torch.equal(loaded[name], weights) for name, weights in final.items())
 
 
-@pytest.mark.long  # the next test runs the same example with LoRA
+@pytest.mark.long  # test_transformers.py kills the workers of a smaller model
 def test_full(pretrained: str, text: Path, tmp_path: Path) -> None:
     with finetune(tmp_path, 3, text, "--model", pretrained) as training:
         training.advance(1)
@@ -117,6 +117,7 @@ def test_full(pretrained: str, text: Path, tmp_path: Path) -> None:
     assert after < before - 0.1
 
 
+@pytest.mark.long  # test_finetune_qlora.py trains adapters through more faults
 def test_lora(pretrained: str, text: Path, tmp_path: Path) -> None:
     with finetune(tmp_path, 8, text, "--model", pretrained, "--lora") as training:
         training.advance(1)

@@ -29,6 +29,7 @@ from nodes.frameworks.loop import Batch
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.state.framework import LOCAL
+from nodes.frameworks.state.trees import package_of
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
@@ -138,11 +139,18 @@ class Training:
         trainer = self._trainer
         if trainer.args.load_best_model_at_end:
             trained = {one for group in trainer.optimizer.param_groups for one in group["params"]}
+            # The state dict of a quantized layer also has its scales, which it cannot load.
+            quantized = tuple(
+                f"{name}."
+                for name, layer in trainer.model.named_modules()
+                if package_of(type(layer)) == "bitsandbytes"
+            )
             self.best = {
                 name: one.detach().to("cpu", copy=True)
                 for name, one in trainer.model.state_dict(keep_vars=True).items()
                 if torch.is_tensor(one)
                 and (one in trained or not isinstance(one, torch.nn.Parameter))
+                and (one in trained or not name.startswith(quantized))
             }
 
     def close(self) -> None:
