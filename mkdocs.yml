@@ -23,6 +23,7 @@ nav:
       - how-to/accelerate.md
       - how-to/pytorch-embeddings.md
       - how-to/transformers.md
+      - how-to/qlora.md
       - how-to/lightning.md
       - how-to/jax.md
   - Built-in models:

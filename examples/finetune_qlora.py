@@ -15,7 +15,6 @@ import argparse
 from pathlib import Path
 
 import torch
-from bitsandbytes.nn import Linear4bit
 from datasets import Dataset
 from peft import LoraConfig
 from transformers import AutoModelForCausalLM, AutoTokenizer, BitsAndBytesConfig, set_seed
@@ -46,17 +45,12 @@ def load_base(name):
         bnb_4bit_use_double_quant=True,
         bnb_4bit_compute_dtype=torch.float16 if HAS_GPU else torch.float32,
     )
-    model = AutoModelForCausalLM.from_pretrained(
+    return AutoModelForCausalLM.from_pretrained(
         name,
         quantization_config=quantization,
         dtype=torch.float32,
         device_map={"": 0 if HAS_GPU else "cpu"},
     )
-    for layer in model.modules():
-        if isinstance(layer, Linear4bit):
-            # On some CPUs, an evaluation would otherwise repack the weights for inference.
-            layer.support_avx512bf16_for_cpu = False
-    return model
 
 
 def main():
@@ -65,13 +59,12 @@ def main():
     set_seed(0)
     paragraphs = [part for part in args.text.read_text().split("\n\n") if part.strip()]
     data = Dataset.from_dict({"text": paragraphs}).train_test_split(test_size=0.02, seed=0)
-    settings = SFTConfig(
+    settings = SFTConfig(  # which turns gradient checkpointing on
         output_dir=args.save_to,
         max_steps=args.steps,
         max_length=args.max_length,
         per_device_train_batch_size=args.batch_size,
         gradient_accumulation_steps=2,
-        gradient_checkpointing=True,
         optim="paged_adamw_8bit",
         learning_rate=2e-4,
         bf16=False,  # which older cards lack
