@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import peft
 import pytest
 import tokenizers
 import torch
@@ -50,11 +51,11 @@ def _like_a_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 
 def tiny() -> str:
-    """Save a model whose 4-bit layers are larger than their adapters, and return its directory."""
+    """Save a model that just exceeds `EPOCH_MARK_BYTES`, as any real one does, and return its path."""
     directory = str(Path("base").absolute())
     torch.manual_seed(0)
     sizes = {"hidden_size": 512, "intermediate_size": 512, "num_attention_heads": 4}
-    config = transformers.LlamaConfig(vocab_size=4096, num_hidden_layers=1, **sizes)
+    config = transformers.LlamaConfig(vocab_size=8192, num_hidden_layers=1, **sizes)
     transformers.LlamaForCausalLM(config).save_pretrained(directory)
     vocabulary = {word: index for index, word in enumerate(WORDS)}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "pad"))
@@ -122,7 +123,6 @@ def train_with_faults(directory: Path, arguments: list[str]) -> tuple[int, int]:
         _, stopped = running.finish(PATIENCE)
     assert (stopped["status"], stopped["restarts"]) == ("stopped", 0), running.stderr
     assert not stopped["turned_away"], running.stderr
-    print(running.stderr)
     join = sum(map(int, Path(f"received-{newcomer}").read_text().split()))
     folders = Path("run/checkpoints").iterdir()
     checkpoint = max(sum(path.stat().st_size for path in one.rglob("*")) for one in folders)
@@ -151,7 +151,11 @@ def test_a_kill_a_join_and_a_resume(base: Callable[[], str], steps: int, tmp_pat
 
 
 def test_the_best_model_is_only_the_adapter(tmp_path: Path) -> None:
-    arguments = ["text", "--model", tiny(), "--steps", "4", "--batch-size", "2"]
+    """This test also follows the guide in quantizing the base once, and in loading the result."""
+    base = tiny()
+    runpy.run_path(str(gated_qlora.EXAMPLE))["load_base"](base).save_pretrained("quantized")
+    transformers.AutoTokenizer.from_pretrained(base).save_pretrained("quantized")
+    arguments = ["text", "--model", "quantized", "--steps", "4", "--batch-size", "2"]
     # The highest loss counts as the best, so that the best model is not the last one.
     settings = {"metric_for_best_model": "loss", "greater_is_better": True}
     settings |= {"load_best_model_at_end": True, "save_strategy": "steps", "save_steps": 1}
@@ -161,3 +165,4 @@ def test_the_best_model_is_only_the_adapter(tmp_path: Path) -> None:
     train_here([*arguments, "--save-to", "resumed"], SavingGroup(start=group.saved[3]), **settings)
     best = Path("adapter/checkpoint-1/adapter_model.safetensors")
     assert Path("resumed", best.name).read_bytes() == best.read_bytes()
+    assert peft.AutoPeftModelForCausalLM.from_pretrained("resumed").is_loaded_in_4bit
