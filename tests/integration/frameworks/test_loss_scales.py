@@ -85,7 +85,7 @@ def assert_as_unscaled(threads: Threads, script: Script, scales: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "scales", [(2.0**24, None, None), (None, 2.0**100, 512.0), (None, None, 2.0**24)], ids=str
+    "scales", [(2.0**24, None, None), (None, 2.0**100, 1000.0), (None, None, 2.0**24)], ids=str
 )
 def test_overflows_and_a_join_while_gradients_accumulate(tmp_path: Path, scales: Any) -> None:
     assert_as_unscaled(Threads(tmp_path, b=("prepare", 1), c=("step", 4)), accumulating, scales)
