@@ -111,6 +111,10 @@ def compare_if_due(body: Body, examples: StepExamples, place: str) -> Iterator[A
         return
     started = time.monotonic()
     reference, findings = yield from _compare(body, examples, label, offers)
+    has_failed = any(finding.outcome == FAILED for finding in findings.values())
+    # The weights may have drifted within rounding since the last comparison for which there was time.
+    if has_failed and not script.takes_local_steps and script.compare(always=True):
+        reference, findings = yield from _compare(body, examples, label, offers)
     script.admission_seconds = time.monotonic() - started
     if not is_required:
         script.budget.spend("admission", script.admission_seconds)

@@ -65,8 +65,8 @@ class _Errors:
 
     def add(self, errors: _Vector, values: _Vector) -> None:
         self.absolute += np.abs(errors).sum()
-        self.squares += errors @ errors
-        self.outward += errors @ np.sign(values)
+        self.squares += float(errors @ errors)
+        self.outward += float(errors @ np.sign(values))
 
     @property
     def is_one_sided(self) -> bool:

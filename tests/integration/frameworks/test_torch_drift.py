@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 import paramserver.torch
+from nodes.frameworks.settings import ScriptConfig
 from paramserver.errors import UserError
 from tests.harness.script_threads import Threads
 
@@ -179,3 +180,27 @@ def test_unlike_devices_may_compute_other_updates(
             steps=8,
         )
     assert "round differently" in caplog.text
+
+
+def test_diloco_gives_a_merged_base_its_original_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch.manual_seed(0)
+    initial: Any = nn.Sequential(linear().requires_grad_(False), linear()).bfloat16()
+
+    def script(name: str) -> Any:
+        model = copy.deepcopy(initial)
+        run = paramserver.torch.prepare(model)
+        for epoch in run.epochs(2):
+            if epoch and name == "a":
+                model[0].weight.data.add_(model[1].weight.data).sub_(model[1].weight.data)
+            for batch in run.steps([torch.ones(2, WIDTH).bfloat16()]):
+                for x in batch:
+                    run.backward(model(x).mean())
+        return model[0].weight
+
+    monkeypatch.setattr("nodes.frameworks.loop.rounds.MAX_COPIED_BYTES", 0)
+    threads = Threads(tmp_path, b=("prepare", 1))
+    for worker in threads.workers.values():
+        worker.settings = ScriptConfig(mode="diloco")
+    assert all(one.result().equal(initial[0].weight) for one in threads.run(script).values())

@@ -158,3 +158,18 @@ def test_tensors_travel_in_buckets_and_outlast_their_source(
     results = three(tmp_path).run(script)
     assert results["b"].result() == results["c"].result()
     assert buckets == [2, 1, 2, 1]
+
+
+def test_drift_within_rounding_does_not_fail_the_admission_check(tmp_path: Path) -> None:
+    def script(name: str) -> None:
+        model = Model(1)
+        run = NumpyRun(model, microbatches=2)
+        run._script.budget.spend("admission", -1000.0)
+        for _ in run.epochs(2):
+            for batch in run.steps([np.ones((2, 1), np.float32)]):
+                for x in batch:
+                    run.backward(0.0, x[0] + 1e9 * model.weights)
+            model.weights += 1e-9 * (name == "a")
+
+    for result in three(tmp_path).run(script).values():
+        result.result()
