@@ -177,6 +177,10 @@ class Framework:
         """
         return ()
 
+    def state_dict(self, value: Any) -> Any:
+        """Return an object's ``state_dict()``, without the rows that the shards hold."""
+        return value.state_dict()
+
     def capture(self, value: Any) -> tuple[str, Any] | None:
         """Return the kind of an object and its state as a tree, or None if the object is unknown.
 

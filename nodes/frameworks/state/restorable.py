@@ -38,7 +38,7 @@ def require_restorable(value: Any, framework: Framework) -> None:
         with Generators(framework).seeded(0):
             packer = Packer(framework, store)
             unpacker = _SharingUnpacker(framework)
-            state = value.state_dict()
+            state = framework.state_dict(value)
             packer.pack(state, name)
             if role == "optimizer":  # a joining worker has none of this state, and must create it
                 unpacker.unpack(packer.pack(state.get("state"), name), None, f"{name}.state")

@@ -208,6 +208,10 @@ class _Torch(Framework):
             if is_stable or not group["weight_decay"]:
                 yield from (one for one in group["params"] if one.dtype == torch.float32)
 
+    def state_dict(self, value: Any) -> Any:
+        with RunRows.hidden():
+            return value.state_dict()
+
     def capture(self, value: Any) -> tuple[str, Any] | None:
         if tensors.has_parts(value):
             return "tensor", tensors.capture_subclass(value, _is_data)
