@@ -97,17 +97,17 @@ def test_diloco(older: str, younger: str, tmp_path: Path) -> None:
     assert_close(train(older, younger), train("cpu", "cpu"))
 
 
-@either_is_oldest
 @pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 @pytest.mark.parametrize(
     "name", ["accelerate:accumulate", "lightning:logging", "transformers:early_stopping"]
 )
-def test_an_adapter(name: str, older: str, younger: str, tmp_path: Path) -> None:
+def test_an_adapter(name: str, tmp_path: Path) -> None:
+    """Joining a CPU is the harder direction. A long test in `test_torch_device` has both."""
     with libraries_on_the_workers_device():
         with new_script():
             expected = execute(name, "cpu")
         threads = UnlikeThreads(tmp_path, b=("step", 1))
-        found = threads.results(partial(execute, name), older, younger)
+        found = threads.results(partial(execute, name), "cpu", "sim")
     assert_close(found, [expected] * 2)
 
 
