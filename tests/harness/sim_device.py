@@ -294,6 +294,9 @@ _kernels.impl("_has_compatible_shallow_copy_type", lambda one, other: one.layout
 # The default kernels of these would not reach the fallback, or would round otherwise than the CPU's.
 for _name in ("convolution", "convolution_backward", "native_layer_norm", "native_group_norm"):
     _kernels.impl(_name, partial(_compute, getattr(aten, _name).default))
+# Under a dispatch mode, torch.tensor() cannot use a fallback that is written in Python.
+for _operator in (aten.empty.memory_format, aten.empty_strided.default):
+    _kernels.impl(_operator, partial(_compute, _operator))
 
 # A backend in Python cannot register allocators and streams.
 _device_constructors()  # caches the original functions, for `with torch.device(...)`

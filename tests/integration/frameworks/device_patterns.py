@@ -68,7 +68,7 @@ def outputs_and_validation(device: str, microbatches: int = 2) -> Any:
             optimizer.zero_grad()
             for x, y in batch:
                 logits = model(x.to(device))
-                labels = y.to(device)
+                labels = torch.tensor(y.tolist(), device=device)
                 run.backward(cross_entropy(logits, labels), weight=(labels >= 0).sum())
                 run.log(accuracy=(logits.argmax(1) == labels).float().mean())
                 run.output(results(logits))
