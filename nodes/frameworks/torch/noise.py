@@ -35,9 +35,7 @@ def without_noise(modules: Iterable[Any], probe: Microbatch) -> Iterator[None]:
         for module in modules:
             if internals.is_batch_norm(module):
                 stack.enter_context(_during_forward(module, "training", value=False))
-            elif isinstance(
-                module, torch.nn.RNNBase
-            ):  # a GPU fuses its dropout, and a CPU does not
+            elif isinstance(module, torch.nn.RNNBase):  # only a GPU fuses its dropout
                 stack.enter_context(_during_forward(module, "dropout", value=0.0))
         # New shapes would make torch.compile recompile, and switch to slower, dynamic kernels.
         stack.enter_context(torch.compiler.set_stance("force_eager"))
@@ -71,7 +69,9 @@ class _ConstantNoise(internals.DispatchMode):
 
     def __init__(self, probe: Microbatch) -> None:
         super().__init__()
-        self._probe, self._draws = probe, 0
+        self._probe = probe
+        self._draws = 0
+        self._generator = torch.Generator("cpu").manual_seed(probe.seed)
 
     def __torch_dispatch__(
         self, operator: Any, types: Any, args: Any = (), kwargs: Any = None
@@ -102,6 +102,8 @@ class _ConstantNoise(internals.DispatchMode):
         if torch.Tag.nondeterministic_seeded in operator.tags and self._draws < MAX_CONSTANT_DRAWS:
             self._draws += 1
             _make_constant(name, given, result)
+            if given.get("generator") is None:
+                self._draw_on_cpu(operator, given, result)
         probe = self._probe
         # Instance normalization is implemented as batch normalization of a single row.
         if "batch_norm" in name and given.get("training") and len(args[0]) > 1:
@@ -109,6 +111,15 @@ class _ConstantNoise(internals.DispatchMode):
         if isinstance(result, torch.Tensor):
             probe.rounding = max(probe.rounding, rounding_of(result.dtype))
         return result
+
+    def _draw_on_cpu(self, operator: Any, given: dict[str, Any], result: Any) -> None:
+        """Make the numbers that stay random the same on every kind of device, as mixup needs."""
+        match operator.overloadpacket.__name__.lstrip("_"):
+            case "randperm":
+                result.copy_(torch.randperm(given["n"], generator=self._generator, device="cpu"))
+            case "sample_dirichlet" | "standard_gamma" | "poisson":
+                parameters = given["self"].to("cpu", torch.float32)
+                result.copy_(operator.overloadpacket(parameters, self._generator))
 
 
 def rounding_of(dtype: Any) -> float:

@@ -231,6 +231,15 @@ def test_a_recurrent_layer_has_no_dropout_in_a_probe_as_with_cudnn() -> None:
     torch.testing.assert_close(found, layer.eval()(x))
 
 
+def test_mixup_in_a_probe_does_not_depend_on_the_generator_of_the_device() -> None:
+    def draw(device_seed: int, probe_seed: int) -> tuple[list[int], float]:
+        torch.manual_seed(device_seed)
+        with without_noise([], Microbatch(2, probe_seed)):
+            return torch.randperm(16).tolist(), float(torch.distributions.Beta(1.0, 1.0).sample())
+
+    assert draw(1, probe_seed=0) == draw(2, probe_seed=0) != draw(1, probe_seed=1)
+
+
 # PyTorch's flags
 
 
