@@ -43,6 +43,7 @@ Disturbance = Callable[[ScriptRun, ScriptReplica, int], Awaitable[str | None]]
 def test_invariants_hold_under_random_faults(seeds: range) -> None:
     results = [simulate(seed, scripts=True) for seed in seeds]
     assert {result.seed: result.failure for result in results if result.failure} == {}
+    assert len(seeds) < 12 or any(result.events.get("large totals") for result in results)
 
 
 def test_seed_determines_every_event() -> None:
@@ -75,14 +76,21 @@ def messages(run: ScriptRun) -> str:
     return "\n".join(str(event.get("message")) for event in run.state["events"])
 
 
-def test_worker_that_takes_another_path_is_told_both_places() -> None:
+ONLY_LARGE = (
+    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 1),
+    ("paramserver.training.replica.totals.WINDOW_SIZE", 15),
+)
+
+
+@pytest.mark.parametrize("limits", [(), ONLY_LARGE], ids=["small", "large"])
+def test_worker_that_takes_another_path_is_told_both_places(limits: object) -> None:
     async def diverge(run: ScriptRun, replica: ScriptReplica, step: int) -> str | None:
         if step != 2 or replica.is_main or run.expelled:
             return None
         run.expelled.add(run.loop.running().name)
         return "a detour"
 
-    run = train(diverge)
+    run = train(diverge, limits=limits)
     (error,) = run.errors.values()
     assert "is at a detour" in error
     assert "is at step 2" in error

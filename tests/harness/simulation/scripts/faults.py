@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import permutations
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from nodes.frameworks.messages import ReadState
+from paramserver.errors import Evicted
+from paramserver.shard.reducer.messages import AwaitTotal
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
@@ -82,6 +85,31 @@ class Triggers:
         """Kill the main worker in the code that only it runs after the last step."""
         if self._scenario.kills_last_main and self._is_first("interrupted ends"):
             self._run.crash(worker.name)
+
+    def lose_one_total(self, worker: WorkerProcess, step: int) -> None:
+        """Lose a worker's total of chunk 1 twice while the other chunks go on, and kill the shards."""
+        if step != self._scenario.interrupts or not self._is_first("withheld totals"):
+            return
+        assert worker.member.peer is not None
+        pool = worker.member.peer.pool
+        send = pool.request
+
+        async def request(address: str, message: Any, *args: Any, **options: Any) -> Any:
+            is_chosen = isinstance(message, AwaitTotal) and message.chunk.number == 1
+            if is_chosen and self._is_first("lost totals"):
+                await send(address, message, *args, **options)
+                await asyncio.sleep(1.0)
+                try:
+                    await send(address, message, *args, **options)
+                except Evicted:
+                    if not self._scenario.faults and self._scenario.deposes_main_in is None:
+                        self._run.loop.violations.append(f"{worker.name} lacks a dropped total")
+                    raise
+                for name in [peer.name for peer in self._run.peers if peer.shard]:
+                    self._run.crash(name)
+            return await send(address, message, *args, **options)
+
+        pool.request = request  # type: ignore[method-assign]
 
     def before_collective(self, worker: WorkerProcess, step: int) -> None:
         """Hold back for a second what a shard sends to a worker."""

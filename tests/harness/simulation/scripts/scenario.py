@@ -141,8 +141,12 @@ class ScriptScenario:
         """Generate the scenario of a seed."""
         rng = Random(seed)
         if seed % 3 == 2:
-            return cls._with_host_losses(seed, rng)
-        return cls._with_random_faults(seed, rng)._with_transfers_and_claims(rng)
+            scenario = cls._with_host_losses(seed, rng)
+        else:
+            scenario = cls._with_random_faults(seed, rng)._with_transfers_and_claims(rng)
+        if seed % 5 == 1:
+            scenario = replace(scenario, mixes_types=True, limits=(*scenario.limits, SMALL_WINDOW))
+        return scenario
 
     @classmethod
     def _with_host_losses(cls, seed: int, rng: Random) -> ScriptScenario:
@@ -258,8 +262,6 @@ class ScriptScenario:
             kills_last_main=rng.random() < 0.05,
             limits=LIMITS if interrupts is None else LIMITS[:-2],
         )
-        if seed % 3 == 2:
-            scenario = replace(scenario, mixes_types=True, limits=(*scenario.limits, SMALL_WINDOW))
         return scenario._with_newcomers(rng) if rng.random() < 0.5 else scenario
 
     def _with_newcomers(self, rng: Random) -> ScriptScenario:

@@ -391,7 +391,7 @@ class Script:
             rounded(integers(index, Span(0, parts), size), dtype, factor)
             for index, dtype in enumerate(MIXED_TYPES[:-1])
         ]
-        self._run.triggers.before_collective(self._worker, state.step)
+        self._run.triggers.lose_one_total(self._worker, state.step)
         label = f"mixed step {state.step}"
         collective = self._group.begin(label, parts, [size] * len(MIXED_TYPES), dtypes=MIXED_TYPES)
         while not isinstance(total := collective.next(), Total):
@@ -409,6 +409,7 @@ class Script:
                     array = rounded(array, dtype)  # which loses nothing
                 collective.send(index, array)
             collective.finish([b""] * len(total), 0)
+        self._run.events["large totals"] += len(total.workers) > 1 and not total.is_borrowed
         for index, summed in enumerate(total.arrays):
             assert summed is not None
             if index < len(expected) and summed.tobytes() != expected[index].tobytes():
