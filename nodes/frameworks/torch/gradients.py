@@ -109,6 +109,10 @@ class TorchGradients:
             self._microbatch.is_invalid = True
             return
         self._kinds[index] = SPARSE if grad.is_sparse else DENSE
+        # Sums and totals overwrite this memory. But for `x + bias.view(1, -1)`, autograd may give the
+        # bias a view of the gradient of x, which another parameter has, or which is still to be read.
+        if grad.layout == torch.strided and internals.shares_memory(grad):
+            grad = grad.clone()
         array = grad.detach().to_dense().reshape(-1)
         if _NARROW_TYPES.get(array.dtype) != self.dtypes[index]:
             array = array.float()

@@ -74,6 +74,12 @@ def version_of(tensor: Any) -> int:
     return int(tensor._version)
 
 
+def shares_memory(tensor: Any) -> bool:
+    """Return True if another tensor has the same storage as this dense one."""
+    storage = tensor.untyped_storage()  # which counts as a user too
+    return bool(torch._C._storage_Use_Count(storage._cdata) > 2)
+
+
 def sparse_parts(tensor: Any) -> tuple[Any, Any]:
     """Return the indices and the values of a sparse tensor, without coalescing it."""
     return tensor._indices(), tensor._values()

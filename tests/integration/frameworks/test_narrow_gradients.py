@@ -102,3 +102,24 @@ def test_a_reducer_rounds_like_pytorch(name: FloatType) -> None:
     assert all_finite(ours[np.isfinite(expected)])
     for is_wrong in (np.isnan, np.isposinf, np.isneginf):
         assert not all_finite(ours[np.isfinite(expected) | is_wrong(expected)])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("microbatches", [1, 2])
+def test_gradients_that_autograd_has_aliased_stay_apart(
+    dtype: Any, microbatches: int, tmp_path: Path
+) -> None:
+    def script(_: str) -> None:
+        pair = [torch.zeros(500, dtype=dtype, requires_grad=True) for _ in range(2)]
+        run = paramserver.torch.prepare(*pair, microbatches=microbatches)
+        for batch in run.steps([ROWS]):
+            for rows in batch:
+                both = pair[0].view(1, -1) + pair[1].view(1, -1)
+                run.backward((rows * both).sum(1).mean(), weight=3 * len(rows))
+        for one in pair:
+            torch.testing.assert_close(one.grad.float(), ROWS.mean(0), rtol=0, atol=0.02)
+
+    with new_script():
+        script("alone")
+    for end in Threads(tmp_path, b=("prepare", 1)).run(script).values():
+        end.result()

@@ -212,3 +212,12 @@ def test_an_empty_quantized_tensor_has_its_constants(axis: int | None) -> None:
     tensor = internals.empty_quantized(*constants, axis, (1, 2), torch.qint8, "cpu")
     tensor.untyped_storage().fill_(7)
     assert tensor.dequantize().tolist() == [[3, 3]]
+
+
+def test_a_gradient_shares_memory_only_while_a_view_exists() -> None:
+    layer = nn.Linear(2, 2)
+    layer(torch.ones(2, 2)).sum().backward()
+    view = layer.weight.grad.detach()
+    assert internals.shares_memory(layer.weight.grad)
+    del view
+    assert not internals.shares_memory(layer.weight.grad)
