@@ -228,22 +228,17 @@ class Drift:
             exempt = _optimizer_state(checksums[first]) | {n for n in names if RANDOM_STATE in n}
         if self._compare_offers(comparison, offers, names, exempt):
             exempt = set(names)
-        # A worker that still has a frozen tensor's original undoes the rounding of the others.
-        sources = {
-            name: next((one for one in members if name in offers[one].originals), first)
-            for name in names
-        }
         layouts = offers[first].layouts
         tensors = [
             n for n in layouts if all(offers[m].layouts.get(n) == layouts[n] for m in members)
         ]
-        for source in dict.fromkeys(sources.values()):
-            sizes = {name: layouts[name][2] for name in tensors if sources[name] == source}
-            self._adopt_tensors(comparison, source, sizes, exempt, offers[source].originals)
+        # The oldest worker's values count even against a frozen tensor's original. In 16 bits, its
+        # update of a teacher may be as small as rounding, and must not be undone.
+        originals = {name for one in members for name in offers[one].originals}
+        sizes = {name: layouts[name][2] for name in tensors}
+        self._adopt_tensors(comparison, first, sizes, exempt, originals)
         self._adopt_objects(comparison, first, set(names).difference(tensors))
-        adopted = {name: checksums[sources[name]].get(name) for name in names}
-        common = {k: v for k, v in (checksums[first] | adopted).items() if v is not None}
-        checksums.update(dict.fromkeys(members, common))
+        checksums.update(dict.fromkeys(members, checksums[first]))
         if "tolerated" not in self._told:
             self.note_rounding(names[0], is_unlike=comparison.is_unlike)
 
@@ -311,6 +306,7 @@ class Drift:
         }
         leaves = state.leaves()
         copies = state.copied_leaves(leaves).intersection(sizes)
+        moments = _optimizer_state(leaves)
         wrong = []
         for bucket in _buckets(sizes):
             tensors = {name: leaves.pop(name, None) for name in bucket}
@@ -322,7 +318,12 @@ class Drift:
                     start = np.frombuffer(sketch) if sketch else 0.0
                     updates = drift_bounds.Updates(start, framework.address(tensor) in elementwise)
                 is_right = name in exempt or drift_bounds.is_rounding(
-                    framework.to_bytes(tensor), data, framework.layout(tensor), steps, updates
+                    framework.to_bytes(tensor),
+                    data,
+                    framework.layout(tensor),
+                    steps,
+                    updates,
+                    is_moment=name in moments,
                 )
                 if not is_right:
                     wrong.append(name)

@@ -31,6 +31,8 @@ EPSILON = {"bfloat16": 2.0**-7, "float16": 2.0**-10} | dict.fromkeys(
 """The machine epsilon of each type. A float64 may hold what was computed in float32."""
 MIN_SCALE = 1e-3
 """Values nearer to zero are allowed the error of this one, since they may result from cancellation."""
+MIN_MOMENT_SCALE = 1e-8
+"""The same for an optimizer's bfloat16 state, all of which may be below the error of `MIN_SCALE`."""
 UPDATE_ERROR = 0.01
 """The relative error of an element-wise update. A gradient's norm, for clipping, has the largest."""
 FEW_ELEMENTS = 32
@@ -111,7 +113,13 @@ def _tolerance(layout: Layout, steps: int, *, is_unlike: bool) -> float:
 
 @np.errstate(all="ignore")
 def is_rounding(
-    own: Bytes, other: Bytes, layout: Layout, steps: int = 0, updates: Updates | None = None
+    own: Bytes,
+    other: Bytes,
+    layout: Layout,
+    steps: int = 0,
+    updates: Updates | None = None,
+    *,
+    is_moment: bool = False,
 ) -> bool:
     """Return True if rounding explains the difference between two tensors of one type and shape.
 
@@ -121,17 +129,19 @@ def is_rounding(
         layout: Describes both.
         steps: The number of steps since they were equal.
         updates: None, unless unlike devices have updated them.
+        is_moment: True if they are an optimizer's state.
     """
     if layout.dtype not in EPSILON:
         allowed = MAX_FLIPPED * math.prod(layout.shape) if updates else 0
         return bool(np.count_nonzero(own != other) <= allowed)
     tolerance = _tolerance(layout, steps, is_unlike=updates is not None)
+    least = MIN_MOMENT_SCALE if is_moment and layout.dtype == "bfloat16" else MIN_SCALE
     every = _Errors()
     excess = _Errors()
     for ours, theirs in zip(_chunks(own, layout.dtype), _chunks(other, layout.dtype), strict=True):
         errors = np.where((ours == theirs) | (np.isnan(ours) & np.isnan(theirs)), 0, ours - theirs)
         values = _finite(theirs)
-        typical = max(math.sqrt(values @ values / max(values.size, 1)), MIN_SCALE)
+        typical = max(math.sqrt(values @ values / max(values.size, 1)), least)
         is_large = np.abs(errors) > tolerance * np.maximum(np.abs(values), typical)
         every.add(errors, values)
         excess.add(errors[is_large], values[is_large])

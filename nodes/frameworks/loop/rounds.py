@@ -258,11 +258,10 @@ class LocalRounds:
                 raise UserError(f"in DiLoCo, create or resize {name} between two loops over steps")
         notes = self._meet(self._note(tensors, start, now))
         if unequal := differing(*(note.start for note in notes.values())):
-            originals = self._originals(tensors)
             for name in unequal:
                 if not all(name in note.start for note in notes.values()):
                     raise UserError(f"only some workers have {name} at step {self._first}")
-                self._resynchronize(name, tensors[name][0], start, now, name in originals)
+                self._resynchronize(name, tensors[name][0], start, now)
             notes = self._meet(self._note(tensors, start, now))
         own = notes[script.group.name]
         changed = [name for name in own.changed if name in now]
@@ -343,9 +342,9 @@ class LocalRounds:
         return notes
 
     def _resynchronize(
-        self, name: str, tensor: Any, start: dict[str, Any], now: dict[str, Any], is_original: bool
+        self, name: str, tensor: Any, start: dict[str, Any], now: dict[str, Any]
     ) -> None:
-        """Give all workers the same ``start`` of a tensor: its original, or else the oldest worker's.
+        """Give all workers the oldest one's ``start`` of a tensor.
 
         Raises:
             UserError: Rounding does not explain the difference.
@@ -355,9 +354,7 @@ class LocalRounds:
         if self._base.pop(name, None) is not None:
             now[name] = script.framework.to_numpy(tensor)
             start[name] = now[name]
-        produce = partial(encode, start[name], NUMPY)
-        packed = script.workers.from_oldest(label, produce if is_original else None)
-        packed = packed or script.workers.from_oldest(label, produce)
+        packed = script.workers.from_oldest(label, partial(encode, start[name], NUMPY))
         assert packed is not None
         values = decode(packed, NUMPY)
         is_close = are_close(start[name], values, script.framework.layout(tensor))

@@ -103,7 +103,7 @@ def test_the_last_place_of_bfloat16_does_not_hide_a_decay(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_base_gets_its_original_back_after_a_merge(
+def test_a_merge_may_round_the_base(
     dtype: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def merge(worker: Worker) -> None:
@@ -114,8 +114,7 @@ def test_a_base_gets_its_original_back_after_a_merge(
     def new_model() -> Any:
         return nn.Sequential(linear().requires_grad_(False), linear()).to(dtype)
 
-    initial, final = train(tmp_path, merge, is_unlike=False, new_model=new_model)
-    assert initial[0].weight.equal(final[0].weight)
+    train(tmp_path, merge, is_unlike=False, new_model=new_model)
     assert "Sequential.0.weight differed by rounding" in caplog.text
 
 
@@ -182,7 +181,7 @@ def test_unlike_devices_may_compute_other_updates(
     assert "round differently" in caplog.text
 
 
-def test_diloco_gives_a_merged_base_its_original_back(
+def test_diloco_gives_all_workers_the_base_that_a_merge_has_rounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     torch.manual_seed(0)
@@ -203,4 +202,33 @@ def test_diloco_gives_a_merged_base_its_original_back(
     threads = Threads(tmp_path, b=("prepare", 1))
     for worker in threads.workers.values():
         worker.settings = ScriptConfig(mode="diloco")
-    assert all(one.result().equal(initial[0].weight) for one in threads.run(script).values())
+    rounded = initial[0].weight + initial[1].weight - initial[1].weight
+    assert all(one.result().equal(rounded) for one in threads.run(script).values())
+
+
+def test_a_small_update_of_a_frozen_teacher_is_not_undone(tmp_path: Path) -> None:
+    def update(worker: Worker) -> None:
+        if worker.is_odd and worker.step == 3:
+            worker.model[0].weight.add_(0.002)
+
+    def new_model() -> Any:
+        return nn.Sequential(linear().requires_grad_(False), linear()).bfloat16()
+
+    initial, final = train(tmp_path, update, is_unlike=False, new_model=new_model)
+    assert final[0].weight.equal(initial[0].weight + 0.002)
+
+
+def test_small_moments_in_bfloat16_do_not_hide_other_gradients(tmp_path: Path) -> None:
+    def new_model() -> Any:
+        model = nn.Sequential(linear(), linear().requires_grad_(False)).bfloat16()
+        model[1].weight.mul_(1e-3)  # which makes the gradients as small as a large model's
+        return model
+
+    with pytest.raises(UserError, match=r"differ in AdamW\.state"):
+        train(
+            tmp_path,
+            lambda w: w.is_odd and w.model[0].weight.grad.neg_(),
+            is_unlike=False,
+            new_model=new_model,
+            new_optimizer=lambda parameters: torch.optim.AdamW(parameters, 1e-4),
+        )
