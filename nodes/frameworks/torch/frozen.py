@@ -17,6 +17,7 @@ def frozen_entries(model: Any) -> dict[str, Any]:
     """Return a model's frozen parameters and rows, and the constants that belong to such a base."""
     parameters = dict(model.named_parameters(remove_duplicate=False))
     buffers = dict(model.named_buffers(remove_duplicate=False))
+    modules = dict(model.named_modules(remove_duplicate=False))
     state = model.state_dict(keep_vars=True)
     frozen = {name: one for name, one in model.named_parameters() if not one.requires_grad}
     owners = {*frozen, *(name.rpartition(".")[0] for name in frozen)}
@@ -33,9 +34,21 @@ def frozen_entries(model: Any) -> dict[str, Any]:
             or buffer.numel() * buffer.itemsize <= MAX_SAVED_CONSTANT_BYTES
         ):
             continue
-        # A cache of floats, such as a table of sines, has other last bits on another device.
-        if name in state or not (buffer.is_floating_point() or buffer.is_complex()):
+        # Floats that were not loaded with a base, such as a table of sines, vary with the device.
+        owner = modules[name.rpartition(".")[0]]
+        if _is_integer(buffer) or (name in state and _is_base(owner)):
             frozen[name] = buffer
     for name, module in row_modules(model).items():
         frozen |= {f"{name}.{key}": one for key, one in module.source.tensors().items()}
     return frozen
+
+
+def _is_integer(tensor: Any) -> bool:
+    return not (tensor.is_floating_point() or tensor.is_complex())
+
+
+def _is_base(module: Any) -> bool:
+    """Return True if most of a module's weights are frozen, or are packed into integer buffers."""
+    weights = [*module.parameters(), *filter(_is_integer, module.buffers())]
+    trained = sum(one.numel() for one in weights if one.requires_grad)
+    return bool(sum(one.numel() for one in weights) > 2 * trained)

@@ -191,3 +191,15 @@ def test_a_sole_worker_finds_state_that_could_not_be_restored(message: str) -> N
             loop()
     assert run.step == 1
     assert optimizer.param_groups[0]["lr"] == 0.1
+
+
+def test_a_table_of_sines_beside_a_frozen_layer_may_round_differently(tmp_path: Path) -> None:
+    def build(error: float) -> Any:
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(9, 9).requires_grad_(False), nn.Identity())
+        model[1].register_buffer("positions", torch.arange(9000).sin() + error)
+        return model
+
+    models = [build(0), build(1e-7)]
+    transfer(registered(models[0]), registered(models[1]), tmp_path)
+    assert torch.equal(models[0][1].positions, models[1][1].positions)
