@@ -117,6 +117,7 @@ class Script:
         self.state, self.progress = ScriptState(framework), Counters()
         self._group: Group = (group := current_group()) or LocalGroup()
         self._is_saved = group is not None
+        self._needs_checkpoint = False
         self.workers = Workers(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
         self.memory = self._group.memory
@@ -552,6 +553,9 @@ class Script:
         if not self.is_catching_up:
             self._watch_gradients(in_steps=in_steps)
             checkpoint |= self._precedes_shortage(place)
+            if self._needs_checkpoint and place != "epoch_start":
+                checkpoint = True
+                self._needs_checkpoint = False
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
         elif position == self.target and self.joining is None:
             self._arrive()
@@ -559,7 +563,8 @@ class Script:
 
     def _watch_gradients(self, *, in_steps: bool) -> None:
         if self._is_saved:
-            self.state.watch_gradients(in_steps=in_steps)
+            # A resume from a checkpoint just before a spent gradient's use could never get past it.
+            self._needs_checkpoint |= self.state.watch_gradients(in_steps=in_steps)
 
     def _precedes_shortage(self, place: Place) -> bool:
         """Return True at the last boundary before a step that has run out of memory, and is repeated.

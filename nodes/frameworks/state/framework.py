@@ -233,11 +233,15 @@ class Framework:
         """Return the entries of a model's `capture` that training is not expected to change."""
         return {}
 
-    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> None:
+    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> bool:
         """Learn from here on whether the script still needs the gradients that it has applied.
 
         ``in_steps`` is False if the code that closes or opens an epoch follows, instead of a step.
+
+        Returns:
+            True if the script has just used such a gradient, which earlier states have left out.
         """
+        return False
 
     def get_generators(self) -> dict[str, bytes]:
         """Return the state of the framework's global generator for each kind of device in use."""

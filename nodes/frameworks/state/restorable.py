@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import copy
 from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 from nodes.frameworks.memory import find_memory_error
-from nodes.frameworks.state.framework import Framework, Generators
-from nodes.frameworks.state.trees import Packer, Unpacker, is_user_defined
+from nodes.frameworks.state.framework import Framework, Generators, is_generator
+from nodes.frameworks.state.trees import NAMESPACES, Packer, Unpacker, is_user_defined
 from paramserver.errors import UserError
 
 MAX_LOADED_BYTES = 32 << 20
 """An object with more state is not loaded on trial, because its ``load_state_dict`` may copy it."""
+MAX_ENTRIES = 1000
+"""The entries of a longer container, such as a dataset, are not copied for the trial."""
 
 
 class _SharingUnpacker(Unpacker):
@@ -42,13 +45,20 @@ def require_restorable(value: Any, framework: Framework) -> None:
             packer.pack(state, name)
             if role == "optimizer":  # a joining worker has none of this state, and must create it
                 unpacker.unpack(packer.pack(state.get("state"), name), None, f"{name}.state")
-            stand_in = _stand_in(value, {})
+            copies: dict[int, Any] = {}
+            stand_in = _stand_in(value, copies)
+            if any(key == id(one) for key, one in copies.items()):
+                return  # a load may advance this iterator or write to this file, which has no copy
             if stand_in is not value and (
                 role == "model" or sum(sizes.values()) <= MAX_LOADED_BYTES
             ):
                 captured = framework.capture(stand_in)
                 assert captured is not None
                 framework.restore(*captured, stand_in)
+    except (
+        RecursionError
+    ):  # a long chain of the script's objects, such as a graph, cannot be copied
+        return
     except Exception as error:  # the script's own code runs in here
         if find_memory_error(error):
             raise
@@ -61,25 +71,33 @@ def require_restorable(value: Any, framework: Framework) -> None:
 
 
 def _stand_in(value: Any, copies: dict[int, Any]) -> Any:
-    """Copy the containers and the loadable objects in a value, and share the rest, such as tensors.
+    """Copy a value's containers, generators, and loadable or user-defined objects, and share the rest.
 
     A load into the result leaves the script's own objects alone, and writes each tensor onto itself.
+    ``copies`` gets each copy under the ``id`` of its original, and each shared iterator under its own.
     """
     cls = type(value)
     if id(value) in copies:
         return copies[id(value)]
+    may_change = hasattr(cls, "load_state_dict") or is_user_defined(cls) or cls in NAMESPACES
     if cls.__module__ in ("builtins", "collections") and isinstance(
         value, dict | list | set | deque
     ):
         new: Any = copy.copy(value)
         entries = new
-    elif hasattr(cls, "load_state_dict") and hasattr(value, "__dict__") and _is_plain_class(cls):
-        new = object.__new__(cls)
+    elif may_change and hasattr(value, "__dict__") and _is_plain_class(cls):
+        new = cls.__new__(cls)
         entries = vars(new)
         entries.update(vars(value))
+    elif is_generator(value):
+        return copies.setdefault(id(value), copy.deepcopy(value))
+    elif issubclass(cls, Iterator):
+        return copies.setdefault(id(value), value)
     else:
         return value
     copies[id(value)] = new
+    if len(entries) > MAX_ENTRIES:
+        return new
     if isinstance(entries, dict):
         for key, entry in entries.items():
             entries[key] = _stand_in(entry, copies)
@@ -90,6 +108,6 @@ def _stand_in(value: Any, copies: dict[int, Any]) -> Any:
 
 def _is_plain_class(cls: Any) -> bool:
     """Return True if an instance is no more than its attributes, and closes none when it is freed."""
-    return cls.__new__ is object.__new__ and not (
+    return (cls.__new__ is object.__new__ or cls in NAMESPACES) and not (
         hasattr(cls, "__del__") or getattr(cls, "__slots__", False)
     )

@@ -158,10 +158,10 @@ class ScriptState:
         if has_stepped:
             self._unchecked = [one for one in self._optimizers if not getattr(one, "state", True)]
 
-    def watch_gradients(self, *, in_steps: bool) -> None:
+    def watch_gradients(self, *, in_steps: bool) -> bool:
         """Call `Framework.watch_gradients` for the optimizers of the latest ``prepare()``."""
-        for optimizer in self._optimizers:
-            self.framework.watch_gradients(optimizer, in_steps=in_steps)
+        used = [self.framework.watch_gradients(one, in_steps=in_steps) for one in self._optimizers]
+        return any(used)
 
     def _is_plain(self, value: Any) -> bool:
         return (

@@ -28,7 +28,7 @@ def frozen_entries(model: Any) -> dict[str, Any]:
             is_packed = any(getattr(one, "is_quantized", False) for one in contents([entry]))
             if is_packed or parent in owners or parent.rpartition(".")[0] in frozen:
                 frozen[name] = entry
-    for name, buffer in buffers.items() if frozen else ():
+    for name, buffer in buffers.items() if frozen and _is_base(model) else ():
         if (
             torch.nn.parameter.is_lazy(buffer)
             or buffer.numel() * buffer.itemsize <= MAX_SAVED_CONSTANT_BYTES

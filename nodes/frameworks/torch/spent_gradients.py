@@ -6,8 +6,8 @@ a gradient is *watched* from the boundary on: it has a subclass that notices any
 some boundaries have passed without a use, watched gradients count as *spent*. After a single use, that
 optimizer's gradients are always saved.
 
-A worker loads zeros in place of a spent gradient. If its script then uses one after all, it gets an
-error, and never a wrong value.
+A worker loads a placeholder for a spent gradient. If its script then uses one after all, it gets an
+error. A few functions, such as ``torch.tensor``, ignore subclasses. They get NaN, never a wrong number.
 """
 
 from __future__ import annotations
@@ -37,11 +37,13 @@ class GradientHistory:
     Attributes:
         has_stepped: True if the optimizer has applied them since the last boundary.
         is_reused: True if the script has ever used a watched gradient.
+        was_misjudged: True from the first use of a spent gradient until the next boundary.
         boundaries: How often they were watched within a loop over steps (True), and outside one.
     """
 
     has_stepped: bool = False
     is_reused: bool = False
+    was_misjudged: bool = False
     boundaries: Counter[bool] = field(default_factory=Counter)
 
 
@@ -94,7 +96,10 @@ def _end_watch(grad: Any, *, is_used: bool) -> None:
             "the script uses a gradient of an earlier step for the first time, so the state lacks "
             "it: use .grad in the step that computes it, and keep what you need in run.state"
         )
-    grad.watch.history.is_reused |= is_used
+    history = grad.watch.history
+    if is_used and not history.is_reused:
+        history.is_reused = True
+        history.was_misjudged = not grad.watch.is_on_trial
     grad.__class__ = torch.Tensor
     del grad.watch
 
@@ -106,11 +111,14 @@ def history_of(optimizer: Any) -> GradientHistory:
     return _histories[optimizer]
 
 
-def watch_gradients(optimizer: Any, *, in_steps: bool) -> None:
+def watch_gradients(optimizer: Any, *, in_steps: bool) -> bool:
     """Watch the gradients that an optimizer has applied; see `Framework.watch_gradients`."""
     history = history_of(optimizer)
     while _placeholders:
-        _watch(_placeholders.popitem()[0], _Watch(history, is_on_trial=False, is_missing=True))
+        placeholder = _placeholders.popitem()[0]
+        if type(placeholder) is torch.Tensor and not placeholder.is_sparse:
+            placeholder.detach().fill_(torch.nan)
+        _watch(placeholder, _Watch(history, is_on_trial=False, is_missing=True))
     if history.has_stepped and not history.is_reused:
         history.boundaries[in_steps] += 1
         trials = TRIAL_STEPS if in_steps else TRIAL_EPOCHS
@@ -119,6 +127,9 @@ def watch_gradients(optimizer: Any, *, in_steps: bool) -> None:
             for parameter in group["params"]:
                 _watch(parameter.grad, watch)
     history.has_stepped = False
+    was_misjudged = history.was_misjudged
+    history.was_misjudged = False
+    return was_misjudged
 
 
 def capture_gradient(grad: Any) -> Any:

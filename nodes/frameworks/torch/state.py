@@ -286,8 +286,8 @@ class _Torch(Framework):
         with RunRows.hidden():
             return {plain_name(name): entry for name, entry in frozen_entries(value).items()}
 
-    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> None:
-        spent_gradients.watch_gradients(optimizer, in_steps=in_steps)
+    def watch_gradients(self, optimizer: Any, *, in_steps: bool) -> bool:
+        return spent_gradients.watch_gradients(optimizer, in_steps=in_steps)
 
     def get_generators(self) -> dict[str, bytes]:
         return devices.get_generators()

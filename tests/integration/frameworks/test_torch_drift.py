@@ -107,7 +107,7 @@ def test_a_merge_may_round_the_base(
     dtype: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def merge(worker: Worker) -> None:
-        if worker.is_odd:
+        if worker.is_odd and worker.step in (1, 3, 7):  # once before each check
             delta = 5 * worker.model[1].weight
             worker.model[0].weight.data.add_(delta).sub_(delta)
 

@@ -3,9 +3,13 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
+import itertools
+import random
 import tracemalloc
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,7 +20,10 @@ from nodes.frameworks.loop import rounds
 from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Snapshot
 from nodes.frameworks.state.framework import PIECE_BYTES
+from nodes.frameworks.state.restorable import require_restorable
+from nodes.frameworks.torch import spent_gradients
 from nodes.frameworks.torch.backend import TorchBackend
+from nodes.frameworks.torch.scalers import GradScalers
 from nodes.frameworks.torch.state import TORCH
 from nodes.frameworks.torch.tensors import sums_of
 from paramserver.errors import UserError
@@ -203,3 +210,54 @@ def test_a_table_of_sines_beside_a_frozen_layer_may_round_differently(tmp_path: 
     models = [build(0), build(1e-7)]
     transfer(registered(models[0]), registered(models[1]), tmp_path)
     assert torch.equal(models[0][1].positions, models[1][1].positions)
+
+
+class Replaying:
+    def __init__(self, source: Any, draw: Any) -> None:
+        self.parts = SimpleNamespace(source=source, resumes=0)
+        self.draw = draw
+
+    def state_dict(self) -> Any:
+        return {}
+
+    def load_state_dict(self, state: Any) -> None:
+        self.parts.resumes += 1
+        self.draw(self.parts.source)
+
+
+@pytest.mark.parametrize(
+    ("new", "draw"),
+    [
+        (itertools.count, next),
+        (lambda: random.Random(0), random.Random.random),
+        (torch.Generator, lambda one: torch.rand((), generator=one)),
+    ],
+)
+def test_the_trial_load_leaves_no_trace(new: Any, draw: Any) -> None:
+    value = Replaying(new(), draw)
+    require_restorable(value, TORCH)
+    assert value.parts.resumes == 0
+    assert draw(value.parts.source) == draw(new())
+
+
+def test_a_late_first_use_of_a_gradient_is_followed_by_one_checkpoint(tmp_path: Path) -> None:
+    def before_step(model: Any, optimizer: Any, step: int) -> None:
+        if boundary.call_args.kwargs["checkpoint"]:
+            saved.append(step)
+        read_and_clear(model, optimizer, step >= 5)
+
+    saved: list[int] = []
+    threads = Threads(tmp_path)
+    with mock.patch.object(threads.workers["a"], "boundary") as boundary:
+        threads.run(lambda _: train(before_step))["a"].result()
+    assert saved == [6]
+
+
+def test_a_missing_gradient_may_be_rescaled_and_never_passes_for_zeros() -> None:
+    parameter = nn.Parameter(torch.ones(2))
+    spent_gradients.restore_gradient(parameter, "spent")
+    spent_gradients.watch_gradients(torch.optim.SGD([parameter]), in_steps=True)
+    scalers = GradScalers([], mock.Mock())
+    scalers.parameters = [parameter]
+    scalers.multiply_gradients(0.5)
+    assert torch.as_tensor(parameter.grad, dtype=torch.float64).isnan().all()
