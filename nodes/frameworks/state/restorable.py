@@ -76,7 +76,7 @@ def _stand_in(value: Any, copies: dict[int, Any]) -> Any:
     A load into the result leaves the script's own objects alone, and writes each tensor onto itself.
     ``copies`` gets each copy under the ``id`` of its original, and each shared iterator under its own.
     """
-    cls = type(value)
+    cls: Any = type(value)
     if id(value) in copies:
         return copies[id(value)]
     may_change = hasattr(cls, "load_state_dict") or is_user_defined(cls) or cls in NAMESPACES
