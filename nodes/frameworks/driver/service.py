@@ -152,7 +152,8 @@ class ScriptService:
                 # At the first notice, a correct script may still be importing its framework.
                 if roster.description is None and notices == 2:
                     echo(
-                        f"if the script is training already, each worker trains alone: {ADD_PREPARE}"
+                        "loading a model or data may take this long; but if the script is training "
+                        f"already, each worker trains alone: {ADD_PREPARE}"
                     )
             await self._pause()
 

@@ -157,8 +157,7 @@ class Drift:
             if self._is_first("unlike"):
                 log.warning(
                     f"the workers' devices or libraries round differently, for example in {name}: the "
-                    "run makes their state equal again from time to time, so it is not exactly "
-                    "reproducible"
+                    "run resynchronizes them from time to time, which needs no action"
                 )
         elif self._is_first("rounding"):
             reason = f"its workers were resynchronized, because {name} differed by rounding"

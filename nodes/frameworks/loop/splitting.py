@@ -200,7 +200,8 @@ class StepSplitter:
         setting = f"max_microbatch_size={size}"
         if self._may_shrink and size != self._found_size and script.rehearsal is None:
             return Shortage(
-                f"{problem}, so it starts again with at most {size} (pass {setting} to start there)",
+                f"{problem}, so it starts again with at most {size} "
+                f"({setting} in the script skips this restart)",
                 SizeLimit(script.group.name, script.kind, size, step),
             )
         return Shortage(f"{problem}{self._advise(setting)}")

@@ -154,6 +154,6 @@ class OriginalTensors:
 def _differs(name: str) -> UserError:
     return UserError(
         f"the frozen parameter {name} differs from the run's: every worker and every resume must load "
-        "the same base model in the same type. Unlike devices may quantize it differently, so quantize "
-        "it once, save it, and load that copy everywhere"
+        "the same base model in the same type. If the script quantizes it, unlike GPUs or CPUs may "
+        "round differently: quantize it once, save it, and load that copy everywhere"
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import logging
 import os
 import re
 import sys
@@ -114,8 +115,8 @@ class Output:
 
     def close(self) -> None:
         """Stop recording the script's output, after queuing any lines that are still incomplete."""
-        for stream, rows in self._rows.items():
-            if _text(rows[-1]).strip():
+        for stream in self._rows:
+            if self.is_within_line(stream):
                 self.write(stream, b"\n")
         if self.recording and self._dropped:
             note = f"{self._dropped:,} more lines are only in the worker's log"
@@ -127,6 +128,10 @@ class Output:
         """The incomplete lines, such as progress bars."""
         rows = (_text(row).rstrip() for rows in self._rows.values() for row in rows[::-1])
         return "\n".join(row[:MAX_BAR_CHARS] for row in rows if row)
+
+    def is_within_line(self, stream: Stream) -> bool:
+        """Return True if the stream's current line has text, such as a progress bar."""
+        return bool(_text(self._rows[stream][-1]).strip())
 
     def take(self) -> list[Line]:
         """Remove and return the oldest lines, as many as fit into a report."""
@@ -142,6 +147,19 @@ class Output:
         """Discard all but the last `MAX_KEPT_LINES` lines."""
         while len(self._lines) > MAX_KEPT_LINES:
             self._taken_chars += len(self._lines.popleft().text)
+
+
+class OwnLineFormatter(logging.Formatter):
+    """Starts a warning on a new line of stderr, since it is easily missed behind a progress bar."""
+
+    def __init__(self, output: Output) -> None:
+        super().__init__()
+        self._output = output
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the message, after a line break if one is needed."""
+        message = super().format(record)
+        return f"\n{message}" if self._output.is_within_line("stderr") else message
 
 
 def _text(row: bytes) -> str:

@@ -27,6 +27,7 @@ from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.output import OwnLineFormatter
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
@@ -98,7 +99,9 @@ def run_script(
     adapters = logging.getLogger(
         "nodes.frameworks"
     )  # their warnings are part of the script's output
-    adapters.addHandler(logging.StreamHandler(sys.stderr))
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(OwnLineFormatter(worker.output))
+    adapters.addHandler(handler)
     adapters.propagate = False
     # Unlike with runpy, the module stays in place for the script's threads and exit handlers.
     main = sys.modules["__main__"] = ModuleType("__main__")

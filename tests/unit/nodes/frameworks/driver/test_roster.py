@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 from typing import Any, cast
@@ -12,7 +13,7 @@ from nodes.frameworks.description import Description, Digest, Identity
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
 from nodes.frameworks.settings import load_script_config
-from nodes.frameworks.worker.output import Output
+from nodes.frameworks.worker.output import Output, OwnLineFormatter
 from nodes.run.peers import plan_peers
 from paramserver.errors import UserError
 from paramserver.scheduler.run_document import RunDocument
@@ -133,6 +134,15 @@ def test_output_keeps_the_last_state_of_nested_progress_bars() -> None:
     output.close()
     output.write("stdout", b"too late\n")
     assert [(line.text, line.number) for line in output.take()] == [("one", 0), (" 20%", 1)]
+
+
+def test_a_warning_does_not_continue_a_progress_bar() -> None:
+    output = Output()
+    output.write("stderr", b"\r 10%")
+    for message in ("first", "second"):
+        text = OwnLineFormatter(output).format(logging.makeLogRecord({"msg": message}))
+        output.write("stderr", f"{text}\n".encode())
+    assert [line.text for line in output.take()] == [" 10%", "first", "second"]
 
 
 def test_each_worker_gets_its_own_gpu_by_default(
