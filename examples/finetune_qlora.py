@@ -64,6 +64,7 @@ def main():
         max_steps=args.steps,
         max_length=args.max_length,
         per_device_train_batch_size=args.batch_size,
+        per_device_eval_batch_size=args.batch_size,
         gradient_accumulation_steps=2,
         optim="paged_adamw_8bit",
         learning_rate=2e-4,
