@@ -107,6 +107,7 @@ class Drift:
         self._compared_at: int | None = None
         self._was_mixed = False
         self._sketches: dict[str, bytes] = {}  # of the tensors at the last check, if that was mixed
+        self._samples: dict[str, Bytes] = {}  # of the trained 16-bit tensors at the last check
         self._told: set[str] = set()
 
     def check(self, kind: str, steps: int, *, always: bool = False) -> bool:
@@ -143,6 +144,7 @@ class Drift:
         self._compared_at = steps
         self._was_mixed = len({note.kind for note in notes.values()}) > 1
         self._sketches = dict(self._sketch(checksums)) if self._was_mixed else {}
+        self._samples = dict(self._sample())
         self._budget.spend("drift", time.monotonic() - started)
         return differs
 
@@ -191,6 +193,23 @@ class Drift:
                 dtype = framework.layout(value).dtype
                 if dtype in drift_bounds.EPSILON:
                     yield name, drift_bounds.sketch(framework.to_bytes(value), dtype).tobytes()
+
+    def _sample(self) -> Iterator[tuple[str, Bytes]]:
+        """Yield the first bytes of each trained 16-bit tensor, for `drift_bounds.have_moved_alike`."""
+        framework = self._state.framework
+        for name, value in self._state.leaves().items():
+            layout = framework.layout(value) if framework.is_tensor(value) else None
+            if layout and layout.trainable and layout.dtype.endswith("float16"):
+                data = framework.to_bytes(next(framework.split(value)))
+                yield name, data[: drift_bounds.SAMPLE_BYTES].copy()
+
+    def _have_moved_alike(self, name: str, tensor: Any, other: Bytes) -> bool:
+        framework = self._state.framework
+        dtype = framework.layout(tensor).dtype
+        start = self._samples.get(name)
+        if start is None or start.size > other.size or not dtype.endswith("float16"):
+            return True
+        return drift_bounds.have_moved_alike(start, framework.to_bytes(tensor), other, dtype)
 
     def _resynchronize(
         self, label: str, notes: dict[str, _Note], steps: int, checksums: dict[str, dict[str, int]]
@@ -324,6 +343,8 @@ class Drift:
                     updates,
                     is_moment=name in moments,
                 )
+                if is_right and steps and not (comparison.is_unlike or name in exempt):
+                    is_right = self._have_moved_alike(name, tensor, data)
                 if not is_right:
                     wrong.append(name)
                 if is_right or self._only_warns:

@@ -41,6 +41,10 @@ MAX_FLIPPED = 0.01
 """The share of an integer tensor, such as a pruning mask, that near ties flip on unlike devices."""
 MAX_ITERATE_DISTANCE = 0.1
 """How far apart two results of a power iteration may be, which a GPU may compute in bfloat16."""
+MAX_MOVE_ERROR = 0.5
+"""On equal devices, a trained 16-bit tensor may differ by this share of the distance it has moved."""
+SAMPLE_BYTES = 16 << 10
+"""That distance is measured on so many of its first bytes."""
 SKETCH_SIZE = 1021
 CHUNK_BYTES = 1 << 20
 
@@ -177,6 +181,21 @@ def _updates_explain(
     if updates.is_elementwise:
         return error <= UPDATE_ERROR * math.sqrt(1 + steps / 100) * distance
     return error <= math.sqrt(3 + steps) * distance
+
+
+def have_moved_alike(start: Bytes, own: Bytes, other: Bytes, dtype: str) -> bool:
+    """Return False if two 16-bit tensors, whose first bytes were ``start``, have had other updates.
+
+    A whole update may be below the last place of most elements, and so within `is_rounding`. But noise
+    changes only a few of the elements that have moved, whereas another gradient changes most of them.
+    """
+    before, ours, theirs = (
+        _finite(next(_chunks(data[: start.size], dtype))) for data in (start, own, other)
+    )
+    if np.count_nonzero(ours != theirs) < FEW_ELEMENTS // 4:
+        return True
+    distance = max(math.dist(ours, before), math.dist(theirs, before))
+    return math.dist(ours, theirs) <= MAX_MOVE_ERROR * distance
 
 
 def are_close(own: Any, other: Any, layout: Layout) -> bool:

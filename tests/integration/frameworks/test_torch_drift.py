@@ -102,6 +102,25 @@ def test_the_last_place_of_bfloat16_does_not_hide_a_decay(tmp_path: Path) -> Non
         )
 
 
+def test_updates_below_the_last_place_of_bfloat16_are_told_from_noise(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def train_with(factor: float) -> None:
+        (tmp_path / str(factor)).mkdir()
+        train(
+            tmp_path / str(factor),
+            lambda w: w.is_odd and w.model.weight.grad.mul_(factor),
+            is_unlike=False,
+            new_model=lambda: linear().bfloat16(),
+            new_optimizer=lambda parameters: torch.optim.SGD(parameters, 1e-3),
+        )
+
+    train_with(1 + 2**-7)
+    assert "differed by rounding" in caplog.text
+    with pytest.raises(UserError, match=r"differ in Linear\.weight"):
+        train_with(0.3)  # as if only the main worker clipped
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_merge_may_round_the_base(
     dtype: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -230,5 +249,5 @@ def test_small_moments_in_bfloat16_do_not_hide_other_gradients(tmp_path: Path) -
             lambda w: w.is_odd and w.model[0].weight.grad.neg_(),
             is_unlike=False,
             new_model=new_model,
-            new_optimizer=lambda parameters: torch.optim.AdamW(parameters, 1e-4),
+            new_optimizer=lambda parameters: torch.optim.AdamW(parameters, 0.0),
         )
