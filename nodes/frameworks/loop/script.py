@@ -50,6 +50,7 @@ from nodes.frameworks.state import (
     encode,
     suspects,
 )
+from nodes.frameworks.state.frozen import FrozenBase
 from nodes.frameworks.worker import current_group
 from paramserver.errors import UserError
 
@@ -187,7 +188,7 @@ class Script:
         The result is the state of the new `Run`. It has the main worker's ``seed`` or, in a worker
         that is catching up, it is the saved state.
         """
-        self.state.register(objects)
+        self.state.register(objects, description.kind)
         self.check_restorable(has_stepped=False)
         if self.rehearsal is not None:
             self.rehearsal.begin_phase(self.state)
@@ -262,6 +263,7 @@ class Script:
         ``loop`` is the innermost loop, if its first iteration has yet to begin.
         """
         self._snapshot = Snapshot(path, self.framework)
+        self.state.frozen.adopt(FrozenBase(*self._snapshot.tree["base"]))
         self.state.frozen.require(self._snapshot.tree["frozen"])
         self.saved = self._snapshot.loop
         self.require_reachable(self.target, loop)
@@ -594,6 +596,8 @@ class Script:
             self.main.in_setup &= not self.progress.phases[self._phase_position].step
         self.workers.group = self._group
         self._group.arrive()
+        if self.state.frozen.rounded:
+            self._group.report_inexact("unlike devices have rounded its frozen weights differently")
         if not self.workers.is_alone:
             self.workers.joined_at = NEWCOMER
             return

@@ -143,6 +143,10 @@ class Framework:
             hasher.update(self.to_bytes(piece).data)
         return hasher.intdigest()
 
+    def cpu_kernels(self) -> str:
+        """Name the CPU's instruction set. Even a worker with a GPU computes some constants there."""
+        return ""
+
     def digest(self, tensor: Any) -> int | None:
         """Return a number that changes with a tensor's bytes, or None if `checksum` is as cheap."""
         return None

@@ -3,16 +3,21 @@
 A frozen tensor is *original* while it has the values that it had at the first ``prepare``. A state
 has only its checksum. PyTorch does not record a write through ``.data``, so a tensor is read each time
 before it is left out. An accelerator does that in its own memory; see `Framework.digest`.
+
+A worker on another kind of device may have created a tensor with other rounding errors. It keeps its
+own values, and calls them by the run's checksum from then on. So all workers are compared with the
+run's first one, and small differences cannot add up over many joins.
 """
 
 from __future__ import annotations
 
 import weakref
 from collections import UserDict, deque
-from collections.abc import Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from nodes.frameworks.state.framework import Bytes, Framework
+from nodes.frameworks.state.projections import Projection, project
 from nodes.frameworks.state.trees import Packer
 from paramserver.errors import UserError
 
@@ -26,12 +31,30 @@ class _Initial(NamedTuple):
     dtype: str
     checksum: int
     digest: int | None
+    place: int  # in `FrozenBase.tensors`
+
+
+class FrozenBase(NamedTuple):
+    """The checksum and the projection of each of the frozen ``tensors`` that a ``device`` created."""
+
+    device: str
+    tensors: list[tuple[int, Sequence[Any] | None]]
 
 
 class FrozenTensors:
-    """The frozen tensors of the models in ``objects``, which the first ``prepare`` has got by name."""
+    """The frozen tensors of the models in ``objects``, which the first ``prepare`` has got by name.
 
-    def __init__(self, framework: Framework, objects: Mapping[str, Any]) -> None:
+    ``kind`` is this worker's `Description.kind`.
+
+    Attributes:
+        base: Describes the tensors for a saved state, as the run knows them.
+        rounded: This worker's checksum and the run's, for the tensors that differ by rounding.
+    """
+
+    def __init__(self, framework: Framework, objects: Mapping[str, Any], kind: str = "") -> None:
+        self._own = FrozenBase(f"{kind}, {framework.cpu_kernels()}", [])
+        self.base = self._own
+        self.rounded: set[tuple[int, int]] = set()
         self._framework = framework
         self._initial = weakref.WeakKeyDictionary[Any, dict[str, _Initial]]()
         self._checksums: set[int] = set()
@@ -39,7 +62,9 @@ class FrozenTensors:
         self._copies: dict[int, Bytes] = {}
         for _, model, key, tensor in self._find(objects):
             checksum = framework.checksum(tensor)
-            initial = _Initial(framework.layout(tensor).dtype, checksum, framework.digest(tensor))
+            dtype = framework.layout(tensor).dtype
+            initial = _Initial(dtype, checksum, framework.digest(tensor), len(self._own.tensors))
+            self._own.tensors.append((checksum, project(tensor, framework)))
             self._initial.setdefault(model, {})[key] = initial
             self._checksums.add(checksum)
             self._addresses.add(framework.address(tensor))
@@ -70,7 +95,7 @@ class FrozenTensors:
         """Like `originals`, but assume that no frozen tensor has changed, and so read none."""
         found = OriginalTensors(self._framework)
         for name, tensor, initial in self._known(objects):
-            found.add(name, tensor, initial.checksum)
+            found.add(name, tensor, self.base.tensors[initial.place][0])
         return found
 
     def converted(self, objects: Mapping[str, Any]) -> set[str]:
@@ -91,7 +116,7 @@ class FrozenTensors:
             else:
                 is_original = digest == initial.digest
             if is_original:
-                found.add(name, tensor, initial.checksum)
+                found.add(name, tensor, self.base.tensors[initial.place][0])
         return found
 
     def keep_copy(self, tensor: Any) -> None:
@@ -106,7 +131,9 @@ class FrozenTensors:
         if sum(map(len, self._copies.values())) + framework.layout(tensor).size <= MAX_COPIED_BYTES:
             checksum = framework.checksum(tensor)
             if checksum in self._checksums:
-                self._copies[checksum] = framework.to_bytes(tensor).copy()
+                aliases = [theirs for own, theirs in self.rounded if own == checksum]
+                copy = framework.to_bytes(tensor).copy()
+                self._copies |= dict.fromkeys([checksum, *aliases], copy)
 
     def fetch(self, checksum: int, into: Any, name: str, *, final: bool) -> Bytes | None:
         """Return the bytes of a tensor that a state has left out, or None if ``into`` has them.
@@ -115,9 +142,26 @@ class FrozenTensors:
         """
         if checksum in self._copies:
             return self._copies[checksum]
-        if into is None or (final and self._framework.checksum(into) != checksum):
+        if into is None:
+            raise _differs(name)
+        own = self._framework.checksum(into) if final else checksum
+        if own != checksum and (own, checksum) not in self.rounded:
             raise _differs(name)
         return None
+
+    def adopt(self, base: FrozenBase) -> None:
+        """Take the run's checksums for the tensors that another device has rounded differently."""
+        if len(base.tensors) != len(self._own.tensors):
+            return
+        is_unlike = base.device != self._own.device
+        self.base = FrozenBase(base.device, [])
+        for own, theirs in zip(self._own.tensors, base.tensors, strict=True):
+            if is_unlike and own[0] != theirs[0] and _are_close(own[1], theirs[1]):
+                self.rounded.add((own[0], theirs[0]))
+                self._checksums.add(theirs[0])
+                self.base.tensors.append(theirs)
+            else:
+                self.base.tensors.append(own)
 
     def require(self, checksums: Mapping[str, int]) -> None:
         """Raise `UserError` unless this worker has created the tensors that a state has left out."""
@@ -151,9 +195,13 @@ class OriginalTensors:
         return self._checksums.get(self._framework.address(value), self._checksums.get(name))
 
 
+def _are_close(own: Sequence[Any] | None, other: Sequence[Any] | None) -> bool:
+    return own is not None and other is not None and Projection(*own).is_close(Projection(*other))
+
+
 def _differs(name: str) -> UserError:
     return UserError(
         f"the frozen parameter {name} differs from the run's: every worker and every resume must load "
         "the same base model in the same type. If the script quantizes it, unlike GPUs or CPUs may "
-        "round differently: quantize it once, save it, and load that copy everywhere"
+        "round too differently: quantize it once, save it, and load that copy everywhere"
     )

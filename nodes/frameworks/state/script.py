@@ -111,8 +111,8 @@ class ScriptState:
         self._unchecked: list[Any] = []  # see `check_restorable`
         self._initial_ids: dict[str, int] = {}  # of the variables' values, when the loop began
 
-    def register(self, objects: Sequence[object]) -> None:
-        """Add the arguments of one ``prepare()``.
+    def register(self, objects: Sequence[object], kind: str = "") -> None:
+        """Add the arguments of one ``prepare()``, in a worker with this `Description.kind`.
 
         Raises:
             UserError: Some of them cannot be saved. The message names them all.
@@ -143,7 +143,7 @@ class ScriptState:
         self._unchecked = given
         if is_first:
             # Only these are set up alike in every worker. Later ones may result from training.
-            self.frozen = FrozenTensors(self.framework, self.named_objects())
+            self.frozen = FrozenTensors(self.framework, self.named_objects(), kind)
 
     def check_restorable(self, *, has_stepped: bool) -> None:
         """Raise `UserError` if an object of the latest ``prepare()`` could not be restored.
@@ -271,6 +271,7 @@ class ScriptState:
             ],
             "variables": self._pack(packer, variables),
             "frozen": left_out,
+            "base": self.frozen.base,
             "generators": encode(Generators(framework).get(), framework),
             "loop": encode(loop, framework),
             "format": framework.format,

@@ -305,14 +305,18 @@ class Unpacker:
         own = self._framework.layout(into) if self._framework.is_tensor(into) else None
         if (
             not own
-            or own[:2] != layout[:2]
+            or own.dtype != layout.dtype
             or (own.device == "numpy") != (layout.device == "numpy")
         ):
             into = None
         data = self._fetch(stored, into, name)
+        if data is None:  # it was left out; a frozen tensor with text may have another length here
+            return into
+        if own and own.shape != layout.shape:
+            into = None
         if isinstance(data, StoredBytes):
             return self._framework.from_file(data, layout, into)
-        return into if data is None else self._framework.from_bytes(data, layout, into)
+        return self._framework.from_bytes(data, layout, into)
 
     def _unpack_value(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         return _KNOWN[detail](*self._each(children, (), name))

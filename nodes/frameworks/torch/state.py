@@ -159,6 +159,9 @@ class _Torch(Framework):
             start += piece.nbytes
         return into
 
+    def cpu_kernels(self) -> str:
+        return str(torch.backends.cpu.get_cpu_capability())
+
     def digest(self, tensor: Any) -> int | None:
         if getattr(tensor, "is_cpu", True):
             return None

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -134,6 +135,46 @@ def test_workers_join_a_run_on_a_quantized_base(base: Any, tmp_path: Path) -> No
     workers = Threads(tmp_path, b=("prepare", 1), c=("step", 3)).run(lambda _: train(base))
     with script_with():
         assert [one.result() for one in workers.values()] == [train(base)] * 3
+
+
+def round_differently(weight: Any) -> None:
+    weight.quant_state.offset = torch.tensor(0.125 - 1e-8)  # whose JSON is longer than 0.125
+    weight.quant_state.state2.code.mul_(1 + 1e-7)
+    weight.quant_state.absmax[7] ^= 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "is_same"),
+    [
+        ("another GPU", round_differently, True),
+        ("a GPU", round_differently, False),
+        ("another GPU", lambda weight: weight.quant_state.offset.mul_(1.001), False),
+        ("another GPU", lambda weight: weight.quant_state.state2.absmax.mul_(1.001), False),
+        ("another GPU", lambda weight: weight.data[:32].zero_(), False),
+    ],
+    ids=["rounding", "equal-devices", "offset", "scales", "row"],
+)
+def test_only_an_unlike_device_may_quantize_with_other_rounding(
+    kind: str, change: Any, is_same: bool, tmp_path: Path
+) -> None:
+    def script(name: str) -> Any:
+        def base() -> Any:
+            layer = BASES["nf4"]()
+            layer.weight.quant_state.offset = torch.tensor(0.125)
+            if name == "b":
+                change(layer.weight)
+            device_name.return_value = kind if name == "b" else "a GPU"
+            return layer
+
+        return train(base)
+
+    with mock.patch("nodes.frameworks.torch.backend._device_name") as device_name:
+        workers = Threads(tmp_path, b=("step", 3)).run(script)
+    if is_same:
+        assert workers["b"].result() == workers["a"].result()
+    else:
+        with pytest.raises(UserError, match="same base model"):
+            workers["b"].result()
 
 
 @pytest.mark.parametrize("name", ["nf4", "torchao-int8"])
