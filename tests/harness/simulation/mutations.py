@@ -27,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 
 from paramserver.errors import NotReady
@@ -36,6 +36,8 @@ from tests.harness.simulation.runner import simulate
 ROOT = Path(__file__).resolve().parents[3]
 MUTATIONS = sorted((ROOT / "tests" / "mutations").glob("*.toml"))
 SOURCE_DIRS = ("paramserver", "nodes", "kernels", "tests")
+COPIES_DIR = gettempdir()
+"""It is read early, because a simulation in another thread replaces that directory, and deletes it."""
 KINDS = (
     "durable",
     "rows",
@@ -131,7 +133,7 @@ def detect(first_seed: int | None, seeds: int, mutation: Path) -> MutationResult
     for first, count in searches:
         options = f"--seed {first} --seeds {count} --jobs 1 --fail-fast --json".split()
         options += [f"--{kind}" for kind in KINDS if document.get(kind)]
-        with TemporaryDirectory(prefix="mutation-") as copy:
+        with TemporaryDirectory(prefix="mutation-", dir=COPIES_DIR) as copy:
             output = run_mutated(mutation, Path(copy), "-m", "tests.harness.simulation", *options)
         lines: list[dict[str, Any]] = [*map(json.loads, output.splitlines())]
         if failed := next((line for line in lines if line.get("failure")), None):
