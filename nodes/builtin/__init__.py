@@ -11,7 +11,6 @@ The kernels themselves are in `paramserver_kernels`. PyTorch and JAX scripts are
 - `solvers` has the full-batch methods, such as L-BFGS.
 - `inference` predicts with a trained model, evaluates it, and serves it over HTTP.
 - `search` runs hyperparameter searches.
-- `planning` implements `paramserver plan`, which chooses a recipe's settings for a cluster.
 - `interop` connects the built-in models to Keras, ONNX and Spark.
 """
 
@@ -57,11 +56,6 @@ if TYPE_CHECKING:
     from nodes.builtin.models.model import Model
     from nodes.builtin.models.pretraining.plan import Pretraining
     from nodes.builtin.models.summary import summarize
-    from nodes.builtin.planning.choice import Planner
-    from nodes.builtin.planning.measure import measure_step
-    from nodes.builtin.planning.report import PlanReport
-    from nodes.builtin.planning.units import parse_bandwidth, parse_latency
-    from nodes.builtin.planning.variants import find_variants
     from nodes.builtin.recipe.config import Recipe
     from nodes.builtin.recipe.loading import (
         SUFFIXES,

@@ -49,7 +49,6 @@ COMMANDS: dict[str, dict[str, Command | Group]] = {
         "check": Command(
             "nodes.cli.check:check", "Rehearse failures with a script.", takes_script=True
         ),
-        "plan": Command("nodes.cli.plan:plan", "Predict a run's speed on a cluster."),
     },
     "Use a model": {
         "evaluate": Command("nodes.cli.model:evaluate", "Evaluate a trained model."),

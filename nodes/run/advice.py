@@ -1,30 +1,28 @@
-"""Tells the user where a run's time went, and warns of a DiLoCo run with too few rounds.
-
-Which settings would be faster is a question for the cost model behind ``paramserver plan``, which
-measures the cluster. This module does not guess.
-"""
+"""Tells the user where a run's time went, and warns of a DiLoCo run with too few rounds."""
 
 from __future__ import annotations
 
 import math
 
 from paramserver.base import pluralize
-from paramserver.monitor import allowed_local_steps, format_shares
+from paramserver.monitor import format_shares
 from paramserver.scheduler import TimeDocument
 
 MIN_SECONDS = 60.0
 """A run that is shorter than this gets no advice, because warming up distorts its timings."""
 MIN_ROUNDS = 12
-PLAN = "`paramserver plan` predicts which settings would be faster"
+ENOUGH_ROUNDS = 24
+"""The fewest rounds that a run should have. The outer optimizer's momentum needs dozens."""
+LOCAL_STEPS = (10, 20, 30, 50, 75, 100, 150, 200, 300, 500)
+"""The numbers of local steps to consider. Douillard et al. (2023) use up to 500."""
 
 
-def explain_speed(time: TimeDocument, seconds: float, *, plannable: bool) -> str | None:
+def explain_speed(time: TimeDocument, seconds: float) -> str | None:
     """Say where the workers' time went.
 
     Args:
         time: The time breakdown, summed over all workers.
         seconds: For how long the run has trained.
-        plannable: True if ``paramserver plan`` can predict the speed of such a run.
 
     Returns:
         A line such as "the workers' time: 30 % compute, 62 % network, 8 % waiting", or None if the
@@ -32,8 +30,7 @@ def explain_speed(time: TimeDocument, seconds: float, *, plannable: bool) -> str
     """
     if seconds < MIN_SECONDS or not any(time.values()):
         return None
-    line = f"the workers' time: {', '.join(format_shares(time))}"
-    return f"{line}; {PLAN}" if plannable else line
+    return f"the workers' time: {', '.join(format_shares(time))}"
 
 
 def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -> list[str]:
@@ -49,7 +46,8 @@ def check_rounds(steps: int, local_steps: int, workers: int, validations: int) -
     rounds = parts * math.ceil(steps / (parts * workers * local_steps))
     if rounds >= MIN_ROUNDS or local_steps == 1:
         return []
-    fewer = [f"--set train.local_steps={n}, or " for n in allowed_local_steps(steps, workers)]
+    allowed = [n for n in LOCAL_STEPS if n * workers * ENOUGH_ROUNDS <= steps]
+    fewer = [f"--set train.local_steps={n}, or " for n in allowed]
     return [
         f"{pluralize(steps, 'step')} on {pluralize(workers, 'worker')} make about "
         f"{pluralize(rounds, 'round')}, but DiLoCo needs dozens: "

@@ -364,15 +364,10 @@ class Session(ABC, Generic[P]):
 
     def _explain_speed(self) -> str | None:
         """Return a description of where the run's time went, for ``Result.bottleneck``, or None."""
-        result, plan = self.result, self._plan
-        if result.time_breakdown is None or result.status == "failed" or plan is None:
+        result = self.result
+        if result.time_breakdown is None or result.status == "failed":
             return None
-        plannable = self._is_plannable(plan)
-        return explain_speed(result.time_breakdown["total"], result.seconds, plannable=plannable)
-
-    def _is_plannable(self, plan: P) -> bool:
-        """Return True if ``paramserver plan`` can predict the run's speed."""
-        return False
+        return explain_speed(result.time_breakdown["total"], result.seconds)
 
     def _earlier_history(self) -> History:
         history = History()

@@ -8,7 +8,6 @@ commands that print its output are in `paramserver.cli` and `nodes.cli`.
 - `events` turns a run's events into progress displays and logs.
 - `tracking` writes learning curves to TensorBoard and MLflow.
 - `doctor` checks a machine and its connections to a cluster.
-- `planning` predicts a run's traffic and throughput.
 """
 
 from typing import TYPE_CHECKING
@@ -20,7 +19,6 @@ if TYPE_CHECKING:
     from paramserver.monitor.doctor.checks.tune import tune_devices
     from paramserver.monitor.doctor.cluster import check_cluster
     from paramserver.monitor.doctor.dial_back import DialBackService
-    from paramserver.monitor.doctor.links import measure_cluster
     from paramserver.monitor.doctor.measurement import send_bytes
     from paramserver.monitor.doctor.report import report_devices
     from paramserver.monitor.doctor.rotation import send_fingerprints
@@ -42,14 +40,6 @@ if TYPE_CHECKING:
     )
     from paramserver.monitor.events.run_page import RunPage
     from paramserver.monitor.health.monitor import HealthMonitor
-    from paramserver.monitor.planning.local_steps import (
-        ENOUGH_ROUNDS,
-        LOCAL_STEPS,
-        allowed_local_steps,
-    )
-    from paramserver.monitor.planning.throughput import Prediction, is_predictable, predict
-    from paramserver.monitor.planning.timings import CodecTimings, Link, Timings
-    from paramserver.monitor.planning.traffic import Cluster
     from paramserver.monitor.status.connections import HttpServer
     from paramserver.monitor.status.document import (
         ListedRun,

@@ -66,7 +66,6 @@ SANS_IO = (
     "paramserver.checkpoint.manifest",
     "paramserver.monitor.health.assessment",
     "paramserver.monitor.health.row_usage",
-    "paramserver.monitor.planning",
     "nodes.builtin.solvers.conjugate_gradient",
     "nodes.builtin.solvers.lbfgs",
     "nodes.builtin.solvers.line_gradient_descent",

@@ -48,7 +48,6 @@ from paramserver.errors import (
     Unavailable,
     UserError,
 )
-from paramserver.monitor import is_predictable
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
 from paramserver_kernels.operating_system import allowed_cores
@@ -357,9 +356,6 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             over = ": training is complete, raise --epochs to continue" if done >= epochs else ""
             echo(f"resuming from {checkpoint.directory}, after {pluralize(done, 'epoch')}{over}")
         return plan
-
-    def _is_plannable(self, plan: Plan[RecipeTask]) -> bool:
-        return is_predictable(plan.task.spec(plan.run, 1, None))
 
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage

@@ -7,7 +7,7 @@ The health of a running cluster is assessed by `paramserver.monitor.health` inst
 - `probe_process` runs `device_probe` and `network_probe` in subprocesses with a timeout.
 - `cluster` tests the connections to and from each peer, and `dial_back` is the peers' side of that.
 - `rotation` compares the secrets of a cluster's processes.
-- `links` and `measurement` measure the speed of links, with the requests in `messages`.
+- `measurement` measures the speed of links, with the requests in `messages`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Measures a link's round trip and rate: both ends of the exchange of `BytesRequest` messages.
 
-``paramserver plan --join`` measures the links to a cluster's peers in this way, and
-``paramserver doctor`` the link to another process on its own machine.
+``paramserver doctor`` measures the link to another process on its own machine.
 """
 
 from __future__ import annotations
@@ -10,10 +9,10 @@ import statistics
 import time
 from collections.abc import Awaitable, Callable
 from functools import cache
+from typing import NamedTuple
 
 from paramserver.errors import BadMessage
 from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesReply, BytesRequest
-from paramserver.monitor.planning.timings import Link
 from paramserver.rpc import Channel, Request, Response
 
 TRIPS = 5
@@ -24,6 +23,16 @@ and this many round trips.
 
 By then, TCP's slow start no longer distorts the rate.
 """
+
+
+class Link(NamedTuple):
+    """The speed of a machine's network link.
+
+    ``rate`` is in bytes of payload per second in each direction, and ``round_trip`` is in seconds.
+    """
+
+    rate: float
+    round_trip: float
 
 
 @cache

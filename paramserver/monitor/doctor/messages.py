@@ -1,4 +1,4 @@
-"""Messages with which ``paramserver doctor`` and ``plan`` test a cluster."""
+"""Messages with which ``paramserver doctor`` tests a cluster."""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, TableSpec
-from paramserver.monitor.planning.traffic import Cluster, Cost, Exchange, exchange_of, traffic
 from paramserver_kernels.engine.optimizer import OptimizerName
+from tests.harness.simulation.formulas import Cluster, Cost, Exchange, exchange_of, traffic
 from tests.harness.simulation.network import MAX_LATENCY, MIN_LATENCY
 
 ROUND_TRIP = MIN_LATENCY + MAX_LATENCY

@@ -14,11 +14,11 @@ from unittest import mock
 from paramserver.base.waiting import cancel_and_wait
 from paramserver.base.wording import suppress_echo
 from paramserver.config.spec.run import TableRunSpec
-from paramserver.monitor.planning.traffic import Cost, total
 from paramserver.shard.messages import PushSums
 from tests.harness.simulation import arithmetic
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.cost_model import Setup
+from tests.harness.simulation.formulas import Cost, total
 from tests.harness.simulation.loop import MAX_CALLBACKS, InvariantViolation, SimulatedLoop
 from tests.harness.simulation.network import Fabric
 from tests.harness.simulation.runner import unwind

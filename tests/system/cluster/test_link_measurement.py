@@ -1,4 +1,4 @@
-"""`paramserver plan --join` counts a cluster's peers, and measures the links to them."""
+"""The measurement of a link's rate."""
 
 from __future__ import annotations
 
@@ -6,29 +6,16 @@ import asyncio
 
 import pytest
 
-from paramserver.config.sections import ClusterConfig
-from paramserver.errors import BadMessage, NotReady
-from paramserver.monitor.doctor.links import measure_cluster
+from paramserver.errors import BadMessage
 from paramserver.monitor.doctor.measurement import measure_rate
 from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES, BytesRequest
-from paramserver.monitor.planning.traffic import Cluster
 from paramserver.rpc.tcp.network import TcpNetwork
 from paramserver.rpc.wire.handshake import Identity
 from tests.harness.cluster import SECRET, cluster
 
 
-async def test_peers_are_counted_and_tell_their_replicas() -> None:
-    async with cluster(both=1, shards=1, workers=2, replicas=3, timeout=30.0) as running:
-        measured = await measure_cluster(ClusterConfig(timeout=30.0), running.host.address, SECRET)
-    assert measured.cluster == Cluster(workers=3, shards=2, replicas=3, colocated=True)
-    assert list(measured.links) == ["shard-1"], "one per host"
-    assert min(measured.link) > 0
-
-
-async def test_cluster_without_a_shard_is_refused_and_so_is_a_huge_reply() -> None:
+async def test_huge_reply_is_refused() -> None:
     async with cluster() as running:
-        with pytest.raises(NotReady, match="has no shard"):
-            await measure_cluster(ClusterConfig(), running.host.address, SECRET)
         network = TcpNetwork(Identity("local", "greedy", 1, "client"), SECRET)
         channel = await network.connect(running.host.address, 30.0)
         try:

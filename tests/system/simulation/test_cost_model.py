@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from paramserver.cluster.leader.placement import place
-from paramserver.monitor.planning.traffic import total
 from paramserver.shard.replication.messages import STEP_LANES
 from tests.harness.simulation.cost_model import ROUND_TRIP, Setup
+from tests.harness.simulation.formulas import total
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/concepts/scaling.md"

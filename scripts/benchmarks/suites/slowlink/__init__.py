@@ -9,7 +9,6 @@ traffic        traffic against quality
 time_to_loss   two hosts against one, and against PyTorch
 straggler      one slow worker of four
 kills          the loss when workers are killed
-prediction     what `paramserver plan` predicts, against real runs
 """
 
 from __future__ import annotations
@@ -23,15 +22,12 @@ from scripts.benchmarks.harness.suite import Settings, Suite
 from scripts.benchmarks.suites.slowlink import (
     kills,
     link_check,
-    prediction,
     straggler,
     time_to_loss,
     traffic,
 )
 from scripts.benchmarks.suites.slowlink.runner import Runner
 
-PARTS = (link_check.run, prediction.run)
-"""Each part starts its processes only if `Reporter.selects` one of its cases."""
 TRAINING_PARTS = (traffic.run, time_to_loss.run, straggler.run, kills.run)
 """The parts whose runs are in the journal."""
 
@@ -40,8 +36,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     """Measure the cases of every part."""
     with TemporaryDirectory(prefix="bench-") as directory:
         runner = Runner(settings, reporter, Path(directory))
-        for part in PARTS:
-            await part(settings, reporter)
+        await link_check.run(settings, reporter)
         for training_part in TRAINING_PARTS:
             await training_part(runner)
     if reused := len(runner.journal.reused):

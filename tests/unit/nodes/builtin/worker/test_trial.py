@@ -14,8 +14,8 @@ import pytest
 
 from nodes.builtin.data import load_dataset
 from nodes.builtin.driver.session import TrainingSession
+from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.models.pretraining.config import UnitType
-from nodes.builtin.planning.variants import spec_of
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.worker import trial
 from nodes.builtin.worker.backend import RecipeBackend
@@ -216,7 +216,9 @@ def test_a_trial_checks_every_kernel_that_training_uses(sections: dict[str, Any]
 
     backend = RecipeBackend(DeviceConfig(), dataset=dataset)
     backend._engine = trained
-    compute, _ = backend.build(spec_of(recipe, dataset, {}), print, mock.Mock())
+    compute, _ = backend.build(
+        RecipeTask(recipe, dataset).spec("trial", 1, None), print, mock.Mock()
+    )
     assert isinstance(compute, ModelCompute)
     weights = compute.initial_weights(0)
     if recipe.mode == "gradient":
