@@ -9,6 +9,7 @@ which runs start or which workers a run gets (see `paramserver.cluster.leader`).
     replicated/     sends the log of events to the backups
     machine/        the state machine of each kind of run: its phases, and the handling of each event
     dispatch/       divides examples among workers in BSP, SSP and ASP, and for evaluation
+    spares/         decides which workers a run is faster without
     state/          records of workers, statistics, validations and user-visible events
     advice          the names by which error messages refer to a run's settings
     messages        the requests and replies that workers, drivers and operators exchange with it

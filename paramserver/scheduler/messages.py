@@ -239,12 +239,32 @@ class Speed(NamedTuple):
         transfer: Network time per table-sized array.
         step: Duration of a whole step, including the wait for other workers; 0 if unknown.
         warm: False until enough steps were measured to compare this worker with others.
+        fixed: The worker's own time in every step, whatever its share, as for an optimizer or a loader.
+        periodic: Its own time for work between some steps only, such as a validation, averaged over
+            all steps. Neither this nor ``fixed`` includes a wait for other workers.
+        payload: The mean of the bytes of one gradient and of the reply to it, after compression. It
+            includes the bytes that stay on the worker's host.
     """
 
     example: Duration = 0.0
     transfer: Duration = 0.0
     step: Duration = 0.0
     warm: bool = True
+    fixed: Duration = 0.0
+    periodic: Duration = 0.0
+    payload: Increment = 0
+
+
+class LinkSpeed(NamedTuple):
+    """The speed of a host's own link to the other hosts, in seconds.
+
+    Attributes:
+        byte: The time per byte in the slower direction, which is the inverse of the link's rate.
+        round_trip: The time of a round trip while the link is idle.
+    """
+
+    byte: Duration = 0.0
+    round_trip: Duration = 0.0
 
 
 class RangeDone(NamedTuple):

@@ -171,6 +171,18 @@ class Run(ABC):
         """Record a change that may affect what the workers must do."""
         self.revision += 1
 
+    # Spares
+
+    def set_spares(self, spares: dict[str, str], now: float) -> None:
+        """Replace the run's spares. ``spares`` has the reason for each, by the worker's name."""
+        self.workers.spares = spares
+        self.reschedule()
+
+    @property
+    def is_switching(self) -> bool:
+        """True while workers or their data are on the move, so that steps are not typical."""
+        return False
+
     # Phases
 
     def start_training(self, now: float) -> None:

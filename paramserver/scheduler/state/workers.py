@@ -15,6 +15,7 @@ from paramserver.base import (
 from paramserver.config import RunSpec
 from paramserver.errors import Banned, Evicted, ModelTooLarge, NoContact, NoWorkers, UserError
 from paramserver.scheduler.advice import learning_rate_key
+from paramserver.scheduler.messages import LinkSpeed
 from paramserver.scheduler.run_document import EvictionCause
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Worker
@@ -86,6 +87,8 @@ class Workers:
         fatal_errors: Why each failed worker cannot work on this run.
         non_finite: (step, time, stable worker name, message) of each NaN or infinite result.
         disabled: Names of the workers that get no work. They stay active, and may rejoin.
+        spares: Why each spare was set aside, by name. An entry outlasts a restart of its worker.
+        links: The newest measurement of each host's link, by `Worker.host`.
     """
 
     spec: Spec[RunSpec] = field(repr=False)
@@ -102,6 +105,8 @@ class Workers:
     fatal_errors: dict[Peer, FatalError] = field(default_factory=dict)
     non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
     disabled: set[str] = field(default_factory=set)
+    spares: dict[str, str] = field(default_factory=dict)
+    links: dict[str, LinkSpeed] = field(default_factory=dict)
 
     @property
     def enabled(self) -> list[Worker]:
@@ -112,6 +117,15 @@ class Workers:
     def enabled_count(self) -> int:
         """The number of enabled workers. It is faster than ``len(enabled)`` for many workers."""
         return len(self.active) - sum(name in self.by_name for name in self.disabled)
+
+    @property
+    def in_use(self) -> list[Worker]:
+        """The enabled workers that are not spares, in join order."""
+        return [worker for worker in self.enabled if not self.is_spare(worker)]
+
+    def is_spare(self, worker: Worker) -> bool:
+        """Return True if the run has set a worker aside, so that no step should wait for it."""
+        return worker.id.name in self.spares
 
     def is_disabled(self, worker: Worker) -> bool:
         """Return True if an operator has disabled a worker's name."""
