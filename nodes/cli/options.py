@@ -35,7 +35,7 @@ ShowProgress = Annotated[
 PEERS_HELP = (
     "Peers, each a worker and a shard. A range starts at MIN and grows. Default: 2, but a local "
     "`train` chooses the number for its model, a local `run` starts one per GPU, and --on ssh one "
-    "per GPU or host."
+    "per GPU or host. A number that you set stays in use; other workers may become spares."
 )
 DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or name."
 

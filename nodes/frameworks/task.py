@@ -91,6 +91,7 @@ class ScriptTask:
             compression=settings.train.build_compression(),
             uses_diloco=settings.mode == "diloco",
             waits_for_main=settings.wait_for_main,
+            min_in_use=settings.cluster.min_in_use,
             timeout=settings.cluster.timeout,
             recovery_timeout=settings.cluster.recovery_timeout,
             recipe={

@@ -114,4 +114,6 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
     if settings.launch.on == "local":
         return tuple(to_options(values | launch))
     counts = count_options(cluster) if cluster.max_workers is not None else []
+    if not cluster.has_counts:  # --peers would turn the default into a minimum
+        counts = to_options({"cluster.max_workers": cluster.max_workers})
     return (*to_options(values | {"--cpus": settings.device.cores} | launch), *counts)

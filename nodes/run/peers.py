@@ -50,7 +50,9 @@ Each peer needs about 3 s of CPU time to start, and a run waits 60 s for its wor
 MAX_LAUNCHED_WORKERS = 1024
 UNMANAGED = ("local", "ssh")
 """The launchers whose workers may use a GPU without reserving it."""
-DRIVER_KEYS = ("cluster.peers", "cluster.workers", "cluster.shards", "cluster.port")
+DRIVER_KEYS = tuple(
+    f"cluster.{key}" for key in ("peers", "workers", "shards", "min_in_use", "port")
+)
 """The keys of ``cluster`` that a run's peers never inherit from its driver."""
 THREAD_VARIABLES = (
     "POCL_MAX_PTHREAD_COUNT",
@@ -200,9 +202,14 @@ def workers_per_gpu(share: float) -> int:
     return int(1 / (share or 1) + 1e-6)
 
 
-def with_peers(settings: Settings, count: int) -> Settings:
-    """Return a copy of the settings with ``cluster.peers = count``, as if the user had set it."""
+def with_peers(settings: Settings, count: int, *, min_in_use: int = 1) -> Settings:
+    """Return a copy of the settings with ``count`` peers, of which at least ``min_in_use`` work.
+
+    Unlike a number that the user has set, ``count`` itself does not keep the run from having spares.
+    """
     cluster = settings.cluster.model_copy(update={"peers": count})
+    if min_in_use > cluster.min_in_use:
+        cluster = cluster.model_copy(update={"min_in_use": min_in_use})
     return settings.model_copy(update={"cluster": cluster})
 
 

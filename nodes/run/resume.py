@@ -22,6 +22,7 @@ import contextlib
 import json
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,8 @@ from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
 from paramserver.training import Resume, is_locked
 
 COUNT_KEYS = ("peers", "shards", "workers")
+MINIMUM_KEYS = ("peers", "workers", "min_workers")
+"""The keys of ``cluster`` from which ``min_in_use`` takes its default."""
 
 
 def latest(folder: Path) -> Checkpoint:
@@ -101,7 +104,17 @@ def restore_settings(
     """
     name = f"checkpoint {checkpoint.directory}"
     document = restorable_keys({**stored, "cluster": _without_defaults(stored["cluster"])}, flags)
-    loaded = load(model, document=document, name=name, aliases=aliases, sets=sets, flags=flags)
+    override = partial(load, model, name=name, aliases=aliases, sets=sets, flags=flags)
+    loaded = override(document=document)
+    cluster = loaded.config.cluster
+    given = [
+        getattr(cluster, key) or 1
+        for key in cluster.model_fields_set.intersection(MINIMUM_KEYS)
+        if loaded.provenance[f"cluster.{key}"] != name
+    ]
+    if given and "min_in_use" in document["cluster"]:  # the stored one must not hide a new minimum
+        document["cluster"]["min_in_use"] = max(cluster.min_in_use, *given)
+        loaded = override(document=document)
     check_protected_keys(loaded, name)
     check_fixed_keys(stored, loaded.config)
     return loaded

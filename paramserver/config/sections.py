@@ -205,8 +205,8 @@ class ClusterConfig(Section):
         peers: The number of peers to start, each both a shard and a worker. A script's peer is two
             processes. Unless ``workers`` is given, a local run of a recipe chooses the number that
             suits its model and the machine, and any other run starts 2.
-        min_auto_peers: The fewest peers that a local run of a recipe chooses for itself. With 2, it
-            trains on when a peer dies, instead of restarting from a checkpoint.
+        min_auto_peers: The fewest peers that a local run of a recipe chooses for itself, and keeps
+            in use. With 2, it trains on when a peer dies, instead of restarting from a checkpoint.
         shards: The number of dedicated local shards. Requires ``workers``, and then defaults to 1.
         workers: The number of dedicated local workers.
         replicas: The number of replicas of each slice, each on a different peer.
@@ -218,6 +218,9 @@ class ClusterConfig(Section):
             by default 500 kB or more. Smaller slices spread a small model over more shards.
         min_workers: The number of workers that a run on an existing cluster waits for before it
             starts. A script also waits for all workers that it launches itself.
+        min_in_use: The fewest workers that a run keeps in use, even if it would be faster with more
+            spares. With 2 or more, it also keeps two hosts. Defaults to the largest of ``peers``,
+            ``workers`` and ``min_workers`` that you have set, or else to 1.
         max_workers: The most workers that a run gets. A run that starts its own peers requests this
             many, begins as soon as ``peers`` or ``workers`` of them are ready, and grows as the others
             arrive; ``--peers 2:8`` sets both keys. On a standing cluster the default is no limit.
@@ -269,6 +272,7 @@ class ClusterConfig(Section):
     placement_group: Label | None = None
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
     min_workers: PositiveInt = 1
+    min_in_use: PositiveInt = 1
     max_workers: PositiveInt | None = None
     shard_memory: Annotated[PositiveInt, BeforeValidator(parse_size)] | None = None
     timeout: Seconds = DEFAULT_TIMEOUT
@@ -291,6 +295,9 @@ class ClusterConfig(Section):
 
     @model_validator(mode="after")
     def _check(self) -> ClusterConfig:
+        # Stored settings cannot tell the user's number of peers from one that the run has chosen.
+        asked = self.worker_count if self.has_counts else 1
+        self._set_default("min_in_use", max(asked, self.min_workers))
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
         scale = max(self.failure_timeout / FAILURE_TIMEOUT, 1.0)

@@ -96,6 +96,8 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["PARAMSERVER_CLUSTER__MIN_SLICE_BYTES"] = "4096"
     # Such models would get one peer, which would leave replication and failover untested.
     os.environ["PARAMSERVER_CLUSTER__MIN_AUTO_PEERS"] = "2"
+    # A test that kills, drains or counts workers needs all of them in use; see WITH_SPARES.
+    os.environ["PARAMSERVER_CLUSTER__MIN_IN_USE"] = "1024"
 
 
 def pytest_configure_node(node: Any) -> None:

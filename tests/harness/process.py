@@ -29,6 +29,8 @@ WITHOUT_LINUX = {
     "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/harness/without_linux"), str(ROOT)])
 }
 """Environment that hides what macOS lacks from a command and its children. It works with a `Hold`."""
+WITH_SPARES = {"PARAMSERVER_CLUSTER__MIN_IN_USE": ""}
+"""The environment of a run that may set workers aside, as a user's does. Other tests' runs never do."""
 CHOSEN_PEERS = {"PARAMSERVER_CLUSTER__MIN_AUTO_PEERS": ""}
 """Environment in which a run chooses its peers as a user's does, instead of taking at least two."""
 

@@ -105,7 +105,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             stored = stored_recipe(self._checkpoint).cluster
             recipe, chooses = with_peers(recipe, stored.worker_count), False
         elif chooses:  # a guess that is right for small models, for which startup matters most
-            recipe = with_peers(recipe, recipe.cluster.min_auto_peers)
+            least = recipe.cluster.min_auto_peers
+            recipe = with_peers(recipe, least, min_in_use=least)
         if launches:
             peers = partial(
                 plan_peers, run=self.result.run, directory=self.directory, slot=slot or 0

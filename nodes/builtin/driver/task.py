@@ -166,6 +166,7 @@ class RecipeTask:
             early_stopping=EarlyStoppingSpec(**stopping.model_dump(exclude={"restore_best"})),
             untrained_loss=self.untrained_loss,
             data_fingerprint=self.dataset.fingerprint(),
+            min_in_use=recipe.cluster.min_in_use,
             timeout=recipe.cluster.timeout,
             recovery_timeout=recipe.cluster.recovery_timeout,
             recipe=recipe.dump(),

@@ -190,6 +190,7 @@ class CheckSession:
         folder = journal.directory
         command = [sys.executable, "-P", "-m", "paramserver", "run", *self._options]
         command += ["--resume" if resumes else "--output", str(folder / "run")]
+        command += ["--set", "cluster.min_in_use=2"]  # a worker that joins must compute too
         command += ["--workers", scenario.workers, "--", *self._script]
         with (
             (folder / "result.json").open("wb") as output,

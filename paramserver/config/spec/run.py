@@ -160,6 +160,7 @@ class RunSpec(FrozenModel):
             not depend on the split.
         workers: The number of workers that could compute for the run when it was submitted.
         min_workers: The number of workers required to start.
+        min_in_use: The fewest workers that the run keeps in use instead of setting them aside.
         max_workers: The most workers that the run gets; None for no limit.
         min_shards: The number of shards required to start.
         timeout: ``cluster.timeout``, in seconds.
@@ -185,6 +186,7 @@ class RunSpec(FrozenModel):
     elastic_microbatches: bool = False
     workers: Count = 1
     min_workers: Count = 1
+    min_in_use: Count = 1
     max_workers: Count | None = None
     min_shards: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 1
     timeout: Annotated[float, Field(ge=MIN_TIMEOUT)] = 10.0

@@ -10,7 +10,9 @@ from paramserver.scheduler.spares.model import StepModel, WorkerCost
 
 def spare_limits(run: Run) -> SpareLimits:
     """Return what the run must keep in use."""
-    return SpareLimits(workers=run.spec.min_workers)
+    least = run.spec.min_in_use
+    hosts = frozenset(worker.host for worker in run.workers.enabled)
+    return SpareLimits(workers=least, hosts=min(least, 2), lone_hosts=hosts)
 
 
 def step_model(run: Run) -> StepModel | None:
