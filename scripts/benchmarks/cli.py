@@ -27,7 +27,7 @@ MODULES = (
     *(f"kernels.{name}" for name in KERNEL_SUITES),
     *("wire", "scheduler", "local", "train", "scaling", "checkpoint", "durability", "memory"),
     *("sparse", "billion", "start", "tables", "data", "managers", "serving", "torch"),
-    *("live", "lan", "slowlink"),
+    *("live", "lan", "hosts", "slowlink"),
 )
 SUITES: dict[str, Suite] = {
     module.rpartition(".")[2]: importlib.import_module(f"{__package__}.suites.{module}").SUITE

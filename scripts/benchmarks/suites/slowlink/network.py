@@ -99,10 +99,17 @@ class Network:
     Attributes:
         hosts: In the order of their links.
         delays: The process IDs of the wirefilters; none if the kernel's netem adds the delay.
+        switch: A process in the namespace of the switch.
     """
 
     hosts: tuple[Host, ...]
     delays: tuple[int, ...]
+    switch: int
+
+    async def reshape(self, host: Host, link: Link) -> None:
+        """Change the rate of a link that has no delay, in both directions."""
+        await _run(self.switch, _shape(f"port{self.hosts.index(host)}", link))
+        await _run(host.pid, _shape(INTERFACE, link))
 
     @property
     def traffic(self) -> int:
@@ -141,7 +148,7 @@ async def open_network(links: Sequence[Link], cores: Sequence[int]) -> AsyncIter
             address = f"ip addr add {host.address}/24 dev {INTERFACE}"
             await _run(pid, f"{address} && {_shape(INTERFACE, link)} && {_up(INTERFACE)}")
             hosts.append(host)
-        yield Network(tuple(hosts), tuple(delays))
+        yield Network(tuple(hosts), tuple(delays), switch)
 
 
 def _enter(pid: int) -> list[str]:
@@ -161,7 +168,7 @@ def _up(device: str) -> str:
 
 def _shape(device: str, link: Link) -> str:
     """Return the command that applies a link's rate and half of its round trip to a device."""
-    add = f"tc qdisc add dev {device} root"
+    add = f"tc qdisc replace dev {device} root"
     if link.rtt:
         rate = f" rate {link.rate:.0f}bit" if link.rate else ""
         frames = (link.rate or 1e10) / 8 * (link.rtt / 2 + QUEUE_SECONDS) / FRAME_BYTES

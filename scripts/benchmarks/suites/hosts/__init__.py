@@ -1,0 +1,207 @@
+"""Benchmarks what another host does to a run, on up to 32 emulated machines."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from statistics import median
+
+from scripts.benchmarks.harness.comparison import alternate
+from scripts.benchmarks.harness.frameworks import is_installed
+from scripts.benchmarks.harness.reporter import Reporter
+from scripts.benchmarks.harness.results import Case
+from scripts.benchmarks.harness.suite import Settings, Suite
+from scripts.benchmarks.suites.hosts.runs import GIGABIT, WARMUP, Kind, Setup, StepCosts, training
+from scripts.benchmarks.suites.slowlink.network import Link
+from scripts.benchmarks.suites.steady_run import Period
+
+ROUNDS = 3
+SETTLING = Period(60.0, 0)
+"""The time that a run gets to choose its hosts."""
+BALANCING = Period(15.0, 12)
+"""The time that a run gets to adapt its shares."""
+SLOW_LINK = Link(50e6)
+MIN_GAIN_ALONE = 1.25
+"""A run promises to go down to one host only for this gain."""
+MAX_BYTES = 1.25
+"""The busiest host should send at most this multiple of the bytes of ring all-reduce."""
+
+
+@dataclass(frozen=True)
+class Comparisons:
+    """The suite's comparisons. Each measures and reports those of its rows that are selected."""
+
+    settings: Settings
+    reporter: Reporter
+
+    @property
+    def _rounds(self) -> int:
+        return self.settings.rounds_or(ROUNDS, quick=1)
+
+    def _selects(self, *names: str) -> bool:
+        return any(self.reporter.selects(Case(name, "ms")) for name in names)
+
+    async def _steady(self, setup: Setup, warmup: Period = WARMUP) -> StepCosts:
+        async with training(setup, self.settings) as run:
+            return await run.measure(warmup)
+
+    async def _started_on(self, setup: Setup, hosts: int) -> StepCosts:
+        """Measure a run whose user has chosen the first remote ``hosts``."""
+        chosen = replace(setup, speeds=setup.speeds[:hosts], laptop=None, keeps_all=True)
+        return await self._steady(chosen)
+
+    def _add(
+        self,
+        name: str,
+        ours: Sequence[StepCosts],
+        other: Sequence[StepCosts],
+        against: str,
+        target: float = 0.9,
+    ) -> None:
+        self.reporter.add_costs(
+            Case(name, "ms", target=target),
+            [costs.seconds for costs in ours],
+            [costs.seconds for costs in other],
+            against,
+            workers=[costs.workers for costs in ours],
+        )
+
+    async def second_host(self, name: str, setup: Setup) -> None:
+        """Compare the default run on two hosts with the best choice that it may make."""
+        if not self._selects(name):
+            return
+        runs = {
+            "ours": partial(self._steady, setup, SETTLING),
+            "one host": partial(self._started_on, setup, 1),
+            "both hosts": partial(self._steady, replace(setup, keeps_all=True), BALANCING),
+        }
+        costs = await alternate(self.reporter, runs, self._rounds)
+        seconds = {side: median(one.seconds for one in costs[side]) for side in costs}
+        gain = seconds["both hosts"] / seconds["one host"]
+        self.reporter.note(f"{name}: one host is {gain:.2f} times as fast as both")
+        best = "one host" if gain >= MIN_GAIN_ALONE else "both hosts"
+        self._add(name, costs["ours"], costs[best], best)
+
+    async def slow_link(self, kind: Kind) -> None:
+        """Measure one run on four hosts before, while and after one of their links is slow."""
+        phases = {
+            f"spares/all-help/{kind}": (GIGABIT, 4),
+            f"spares/slow-link/{kind}": (SLOW_LINK, 3),
+            f"spares/recovered/{kind}": (GIGABIT, 4),
+        }
+        if not self._selects(*phases):
+            return
+        setup = Setup(kind, (1,) * 4, megabytes=2.7, seconds=1.0)
+        ours: dict[str, list[StepCosts]] = {name: [] for name in phases}
+        chosen: dict[int, list[StepCosts]] = {3: [], 4: []}
+        for number in range(1, self._rounds + 1):
+            self.reporter.show_progress(f"a slow link, {kind}", number, self._rounds)
+            async with training(setup, self.settings) as run:
+                for name, (link, _) in phases.items():
+                    await run.machines.network.reshape(run.hosts[-1], link)
+                    ours[name].append(await run.measure(SETTLING))
+            for hosts, costs in chosen.items():
+                costs.append(await self._started_on(setup, hosts))
+        for name, (_, hosts) in phases.items():
+            self._add(name, ours[name], chosen[hosts], f"{hosts} hosts")
+
+    async def one_lost(self, kind: Kind) -> None:
+        """Compare the survivors of eight hosts with a run that has started on seven."""
+        name = f"one-lost/{kind}"
+        setup = Setup(kind, (1,) * 8, megabytes=1, seconds=4.0)
+
+        async def survivors() -> StepCosts:
+            async with training(setup, self.settings) as run:
+                await run.measure()
+                await run.machines.switch_off(run.hosts[-1])
+                return await run.measure(BALANCING)
+
+        if self._selects(name):
+            runs = {"ours": survivors, "7 hosts": partial(self._started_on, setup, 7)}
+            costs = await alternate(self.reporter, runs, self._rounds)
+            self._add(name, costs["ours"], costs["7 hosts"], "7 hosts")
+
+    async def traffic(self, name: str, setup: Setup) -> None:
+        """Compare the bytes of the busiest host with those of ring all-reduce."""
+        hosts = len(setup.speeds)
+        case = Case(name, "MB", target=1 / MAX_BYTES)
+        if not self.reporter.selects(case):
+            return
+        setup = replace(setup, keeps_all=True, checkpoints=False)
+
+        async def measure() -> StepCosts:
+            async with training(setup, self.settings) as run:
+                for host in run.hosts[hosts - setup.late :]:
+                    await run.machines.switch_on(host)
+                await run.until_workers(hosts)
+                return await run.measure(BALANCING if setup.late else WARMUP)
+
+        rounds = self.settings.rounds_or(1, quick=1)  # bytes hardly vary
+        costs = (await alternate(self.reporter, {name: measure}, rounds))[name]
+        self.reporter.add_costs(
+            case,
+            [one.megabytes for one in costs],
+            [2 * (hosts - 1) / hosts * setup.megabytes] * rounds,
+            "ring all-reduce",
+            cpu_ms_per_host=round(1e3 * median(one.cpu_seconds for one in costs)),
+            workers=[one.workers for one in costs],
+        )
+
+    async def against_ddp(self, name: str, setup: Setup, target: float) -> None:
+        """Compare a built-in model and a script with DDP, whose run ``setup`` describes."""
+        setup = replace(setup, keeps_all=True, checkpoints=False)
+        warmup = BALANCING if len(set(setup.speeds)) > 1 else WARMUP
+        kinds: tuple[Kind, ...] = ("builtin", "script")
+        ours = {
+            f"{name}/{kind}": partial(self._steady, replace(setup, kind=kind), warmup)
+            for kind in kinds
+            if self._selects(f"{name}/{kind}")
+        }
+        if ours:
+            runs = {**ours, "ddp": partial(self._steady, setup)}
+            costs = await alternate(self.reporter, runs, self._rounds)
+            for row in ours:
+                self._add(row, costs[row], costs["ddp"], "torch DDP", target)
+
+
+async def run(settings: Settings, reporter: Reporter) -> None:
+    """Measure the selected rows; with ``--quick``, only the bytes of a small run."""
+    compare = Comparisons(settings, reporter)
+    if settings.quick:
+        await compare.traffic("bytes/1MB/2-hosts/builtin", Setup("builtin", (1, 1), 1, 0.1))
+        return
+    has_torch = is_installed("torch", reporter)
+    kinds: tuple[Kind, ...] = ("builtin", "script") if has_torch else ("builtin",)
+    await compare.second_host("spares/second-host/lenet", Setup("lenet", (1, 1), 0, 0))
+    for kind in kinds:
+        like_lenet = Setup(kind, (1, 1), megabytes=1.7, seconds=0.01)
+        await compare.second_host(f"spares/second-host/{kind}", like_lenet)
+        laptop = Setup(kind, (1,), megabytes=0.5, seconds=0.2, update_seconds=0.02, laptop=1 / 30)
+        await compare.second_host(f"spares/laptop/{kind}", laptop)
+        await compare.slow_link(kind)
+        await compare.one_lost(kind)
+        for hosts, megabytes in [*itertools.product((4, 8, 16), (1, 3, 50)), (32, 3)]:
+            setup = Setup(kind, (1,) * hosts, megabytes, seconds=0.25 * hosts)
+            await compare.traffic(f"bytes/{megabytes}MB/{hosts}-hosts/{kind}", setup)
+        joined = Setup(kind, (1,) * 12, megabytes=3, seconds=3.0, late=10)
+        await compare.traffic(f"bytes/3MB/ten-join-two/{kind}", joined)
+    if has_torch:
+        eight = Setup("ddp", (1,) * 8, megabytes=2.7, seconds=0.0)
+        await compare.against_ddp("ddp/20mbit", replace(eight, link=Link(20e6)), 0.9)
+        distant = replace(eight, megabytes=0.01, link=Link(rtt=0.01))
+        await compare.against_ddp("ddp/20ms", distant, 2.0)
+        unequal = replace(eight, speeds=(*[1] * 7, 0.5), megabytes=1, seconds=8.0)
+        await compare.against_ddp("ddp/half-speed", unequal, 1.5)
+
+
+SUITE = Suite(
+    "hosts",
+    "up to 32 emulated hosts, vs. the best choice of them, ring all-reduce and PyTorch DDP",
+    (
+        "EMULATED: hosts are network namespaces, and their devices wait, except for lenet",
+        "ours runs with --on ssh, two replicas and TLS; DDP uses Gloo without TLS",
+    ),
+    run,
+)

@@ -1,0 +1,1 @@
+"""The directory that the workers of built-in models get in their PYTHONPATH."""
