@@ -212,7 +212,7 @@ class ClusterMap(FrozenModel):
     def reducers(self, run: str) -> list[Member]:
         """Return the peers that add up a run's gradients; none unless it is an active script's run.
 
-        The chunks of each collective are assigned to them in round-robin order.
+        The chunks of each collective are assigned to their hosts in round-robin order.
         """
         entry = self.runs.get(run)
         if entry is None or entry.script is None:

@@ -189,7 +189,12 @@ if TYPE_CHECKING:
         index_path,
         key_path,
     )
-    from paramserver.config.spec.slicing import ITEMSIZE, MAX_SLICES, MIN_SLICE_BYTES
+    from paramserver.config.spec.slicing import (
+        ITEMSIZE,
+        MAX_SLICES,
+        MIN_SLICE_BYTES,
+        MIN_SPREAD_BYTES,
+    )
     from paramserver.config.spec.table import (
         DEFAULT_DENSITY,
         FOLDER_PATTERN,

@@ -556,12 +556,14 @@ class CheckIn:
         note: The bytes that this worker shares with all others, who find them in `Total.workers`.
         plan: A newer plan, if it knows one. All workers adopt the newest at their next boundary.
         role: What it says about the main worker's role.
+        hosts: The number of hosts that have a reducer in its cluster map.
     """
 
     rank: Increment
     note: bytes
     plan: ReplicaPlan | None = None
     role: RoleNote = RoleNote()
+    hosts: Annotated[int, Field(gt=0, le=1 << 16)] = 1
 
 
 @message(3009)

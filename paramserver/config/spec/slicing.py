@@ -21,6 +21,8 @@ Between hosts, the link is idle from the arrival of a step's last weights until 
 finished a slice for another host. Both concern the last layers, so small slices there shorten the gap.
 Elsewhere they cost more CPU time than they save.
 """
+MIN_SPREAD_BYTES = 192 * 1024
+"""A smaller model is not spread over all hosts, because the requests would cost more than its bytes."""
 MAX_SLICES = 4096
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
 """The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`

@@ -221,7 +221,7 @@ class Reduction:
         self.oldest = 0
         self._first_needed = 0.0  # all members have the earlier chunks of elements of `oldest`
         self._limit, self._memory = limit, 0
-        self._chunks: dict[tuple[int, int, int], ReducedChunk] = {}
+        self._chunks: dict[tuple[int, int, int, int], ReducedChunk] = {}
         self._labels: dict[tuple[int, int], tuple[int, str]] = {}  # by collective and rank
         self._pool = ArrayPool(np.inf)  # it never holds more than the chunks once did
 
@@ -236,7 +236,8 @@ class Reduction:
         """
         if self._is_dropped(ref.collective, ref.number):
             return None
-        chunk = self._chunks.get(key := (ref.collective, ref.signature, ref.number))
+        key = (ref.collective, ref.signature, ref.number, ref.hosts)
+        chunk = self._chunks.get(key)
         chunk = chunk or ReducedChunk(ref.size)
         if chunk.size != ref.size or bool(ref.size) != bool(ref.number):
             raise BadMessage(f"chunk {ref.number} cannot have {ref.size} elements")

@@ -54,6 +54,8 @@ class ChunkRef(NamedTuple):
         size: The number of elements; 0 in chunk 0.
         codec: If set, the chunk's bodies are compressed; see `paramserver.shard.reducer.payloads`.
         dtype: The type of the total; see `paramserver.shard.reducer.precision`.
+        hosts: The number of hosts for which the chunks were cut; 0 in chunk 0. An evicted worker may
+            have cut for another number, and its chunks must not be mistaken for the members'.
     """
 
     run: str
@@ -64,6 +66,7 @@ class ChunkRef(NamedTuple):
     size: Annotated[int, Field(ge=0, le=MAX_CHUNK_SIZE)]
     codec: CodecName | None = None
     dtype: FloatType = "float32"
+    hosts: Count = 0
 
 
 @message(2400)

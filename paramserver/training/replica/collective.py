@@ -8,6 +8,11 @@ The script owns the totals of a large collective, and may clip them in place, so
 afterward. A worker therefore checks in to chunk 0 of such a collective only when it has all other
 totals. Once that chunk has closed, no member needs them again.
 
+The chunks are cut so that each host with a reducer gets an equal share. All workers must cut alike, but
+may have different cluster maps. So each names its number of such hosts when it checks in, and the
+oldest worker's number applies to the next collective. The first one under a plan assumes a host for
+each worker, because a joiner has seen no check-in. If the reducers change, the chunks stay as they are.
+
 With compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps the
 error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.
 """
@@ -50,7 +55,13 @@ from paramserver.shard.reducer.messages import (
     unframe,
 )
 from paramserver.training.replica.interface import Total
-from paramserver.training.replica.layout import first_subtree, layout_of, parts_of
+from paramserver.training.replica.layout import (
+    addresses_by_host,
+    first_subtree,
+    layout_of,
+    parts_of,
+    reducer_of,
+)
 from paramserver.training.replica.session import Session
 from paramserver.training.replica.totals import TotalWindow, bytes_of
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
@@ -63,7 +74,8 @@ Body = list[Buffer] | Callable[[], list[Buffer]]
 
 MAX_UPLOADS, MAX_POLLS = 4, 64
 """The most chunks of a collective that are being sent at once, and that are awaited at once. A poll
-queues behind the uploads on its connection, so their limit keeps the other direction busy.
+queues behind the uploads on its connection, so their limit keeps the other direction busy. With more
+hosts than that, a worker sends a chunk for each, or else the links of the others would be idle.
 """
 END_LABEL = "the end of the script"
 
@@ -140,7 +152,11 @@ class Collective:
         self._rank, self._live = plan.members.index(session.me), session.live(plan)
         self._is_alone = len(self._live) == 1
         self._previous = None if self._is_alone else previous
-        self._layout = layout_of(call.sizes, call.dtypes, len(plan.members))
+        self._hosts: int = len(plan.members)
+        if previous is not None and previous._plan.generation == plan.generation:
+            self._hosts = previous._next_hosts
+        self._next_hosts: int = self._hosts
+        self._layout = layout_of(call.sizes, call.dtypes, len(plan.members), self._hosts)
         self._window = TotalWindow(self._layout, buffer)
         self._signature = xxhash.xxh3_64_intdigest(repr(call[1:5]).encode()) >> 1
         self.offered = plan
@@ -154,11 +170,12 @@ class Collective:
         self._sent: dict[int, list[_Contribution]] = {}  # by chunk
         self._result: Total | None = None
         self._has_overflowed = False
-        self._version, self._addresses = -1, list[str]()
+        self._version = -1
+        self._addresses: list[list[str]] = []  # of the reducers, by host
         self._uploads: list[asyncio.Task[None]] = []
         self._polls: dict[int, asyncio.Task[None]] = {}  # by chunk
         self._poll_slots = asyncio.Semaphore(MAX_POLLS)
-        self._upload_slots = asyncio.Semaphore(MAX_UPLOADS)
+        self._upload_slots = asyncio.Semaphore(max(MAX_UPLOADS, self._hosts))
         if self._window.is_large and self._unassigned() is None:
             for chunk in range(len(self._layout.chunks)):
                 self._window.enqueue(chunk)
@@ -297,7 +314,7 @@ class Collective:
             return
         self._live = live
         self._version = run.script.reducers_version
-        self._addresses = [member.address for member in cluster_map.reducers(run.name)]
+        self._addresses = addresses_by_host(cluster_map.reducers(run.name))
         for chunk in range(len(self._layout.chunks)):
             if chunk in self._window:
                 self._poll(chunk)
@@ -327,8 +344,9 @@ class Collective:
         size = len(self._layout.chunks[chunk])
         codec = self._codec.name if self._codec and chunk else None
         dtype = self._layout.chunk_types[chunk]
+        hosts = self._hosts if chunk else 0
         return ChunkRef(
-            run, self._version, self._call.number, self._signature, chunk, size, codec, dtype
+            run, self._version, self._call.number, self._signature, chunk, size, codec, dtype, hosts
         )
 
     def _contribute(self, chunk: int, body: Body) -> None:
@@ -376,7 +394,8 @@ class Collective:
             )
         if not chunk and checks_in:
             newer = session.latest if session.latest.generation > self._plan.generation else None
-            body = [encode(CheckIn(self._rank, call.note, newer, call.role))[1]]
+            check_in = CheckIn(self._rank, call.note, newer, call.role, len(self._addresses))
+            body = [encode(check_in)[1]]
         # A large collective's window is its limit. A second one could keep out the first chunk.
         async with contextlib.nullcontext() if window.is_large else self._poll_slots:
             while True:
@@ -444,6 +463,7 @@ class Collective:
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]
         plans = [self._plan, *(one.plan for one in check_ins if one.plan is not None)]
         self.offered = max(plans, key=lambda plan: plan.generation)
+        self._next_hosts = check_ins[0].hosts
         self._roles = {self._plan.members[one.rank]: one.role for one in check_ins}
         notes = {self._plan.members[one.rank].name: one.note for one in check_ins}
         self._result = Total(window.take_arrays(), items[:parts], notes, not window.is_large)
@@ -458,7 +478,7 @@ class Collective:
     ) -> A:
         """Send a request to a chunk's reducer, and retry for up to ``recovery_timeout`` seconds."""
         session, spec, backoff = self._session, self._session.spec, Backoff()
-        address = self._addresses[ref.number % len(self._addresses)]
+        address = reducer_of(self._layout.turns[ref.number], self._addresses)
         clock: PauseAwareClock | None = None
         try:
             while True:

@@ -13,7 +13,8 @@ from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
 from paramserver.base import Span
-from paramserver.config import subtrees
+from paramserver.cluster import Member
+from paramserver.config import MIN_SPREAD_BYTES, subtrees
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
 
@@ -21,6 +22,8 @@ CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
 USUAL_CHUNK_SIZE, CHUNKS_PER_WORKER = 1 << 19, 5
 """Chunks exceed this many elements (2 MiB) only if there are this many of them for each worker."""
+NEGLIGIBLE_SHARE = 1 / 16
+"""A chunk with at most this fraction of a host's share of the bytes is not cut to even out the load."""
 
 
 class ChunkLayout(NamedTuple):
@@ -36,6 +39,7 @@ class ChunkLayout(NamedTuple):
         chunks_of: For each array, the chunks that hold a piece of it.
         array_types: The type of each array.
         chunk_types: The type of each chunk.
+        turns: For each chunk, its place in the order in which the hosts take them; see `reducer_of`.
     """
 
     arrays: list[Span]
@@ -44,11 +48,19 @@ class ChunkLayout(NamedTuple):
     chunks_of: list[list[int]]
     array_types: Sequence[FloatType]
     chunk_types: list[FloatType]
+    turns: list[int]
 
 
 @lru_cache(maxsize=16)
-def layout_of(sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: int) -> ChunkLayout:
-    """Cut arrays of these sizes and types into chunks, for a plan with this many workers."""
+def layout_of(
+    sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: int, hosts: int
+) -> ChunkLayout:
+    """Cut arrays of these sizes and types into chunks, for ``workers`` and reducers on ``hosts``."""
+    widths = [STORAGE_TYPES[dtype].itemsize for dtype in dtypes]
+    total_bytes = sum(size * width for size, width in zip(sizes, widths, strict=True))
+    # Two workers on two hosts send equally many bytes, whichever host adds a chunk.
+    if total_bytes < MIN_SPREAD_BYTES or max(workers, hosts) <= 2:
+        hosts = 1
     arrays = [Span(0, 0)] * len(sizes)
     spans: list[Span] = []
     end = 0
@@ -58,7 +70,10 @@ def layout_of(sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: in
             if dtypes[index] == dtype:
                 arrays[index] = Span(end, end + size)
                 end += size
-        spans += _cut(Span(start, end), workers)
+        if end > start:
+            shares = hosts * (end - start) * STORAGE_TYPES[dtype].itemsize / total_bytes
+            spread = min(math.ceil(shares / NEGLIGIBLE_SHARE), hosts)
+            spans += _cut(Span(start, end), workers, spread)
     stops = [span.stop for span in spans]
     pieces: list[list[tuple[int, int, int]]] = [[] for _ in spans]
     for index, array in enumerate(arrays):
@@ -68,7 +83,7 @@ def layout_of(sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: in
             stop = min(stops[position], array.stop)
             pieces[position].append((index, start - array.start, stop - array.start))
             start = stop
-    layout = ChunkLayout(arrays, [Span(0, 0)], [[]], [[] for _ in sizes], dtypes, ["float32"])
+    layout = ChunkLayout(arrays, [Span(0, 0)], [[]], [[] for _ in sizes], dtypes, ["float32"], [0])
     for position in sorted(range(len(spans)), key=lambda position: pieces[position][-1]):
         indices = [index for index, _, _ in pieces[position]]
         for index in indices:
@@ -76,23 +91,39 @@ def layout_of(sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: in
         layout.chunks.append(spans[position])
         layout.pieces.append(pieces[position])
         layout.chunk_types.append(dtypes[indices[0]])
+        layout.turns.append(1 + position)
     return layout
 
 
-def _cut(elements: Span, workers: int) -> list[Span]:
-    """Cut the elements of one type into chunks.
+def _cut(elements: Span, workers: int, hosts: int) -> list[Span]:
+    """Cut the elements of one type into chunks, of which ``hosts`` that take turns get equal shares.
 
     More chunks overlap the two directions better, and spread over more shards, but each costs two
     requests. So their number grows with the square root of the size, within the limits on their size.
-    No computation hides the round trip of the last two chunks, so those are halved if they are large.
+    No computation hides the round trip of the last chunks, so those are halved if they are large.
     """
     total = len(elements)
     usual = min(-(-total // USUAL_CHUNK_SIZE), CHUNKS_PER_WORKER * workers)
     count = max(math.isqrt(total // CHUNK_OVERHEAD), usual, -(-total // MAX_CHUNK_SIZE))
-    chunks = [*elements.split(count)] if total else []
-    if count > 2 and len(chunks[-1]) > USUAL_CHUNK_SIZE:
-        chunks[-2:] = Span(chunks[-2].start, elements.stop).split(4)
+    chunks = [*elements.split(-(-count // hosts) * hosts)]
+    last = max(hosts, 2)
+    if len(chunks) > last and len(chunks[-1]) > USUAL_CHUNK_SIZE:
+        chunks[-last:] = Span(chunks[-last].start, elements.stop).split(2 * last)
     return chunks
+
+
+def addresses_by_host(reducers: Iterable[Member]) -> list[list[str]]:
+    """Return the addresses of the reducers on each host."""
+    hosts: dict[str, list[str]] = {}
+    for reducer in reducers:
+        hosts.setdefault(reducer.host, []).append(reducer.address)
+    return [*hosts.values()]
+
+
+def reducer_of(turn: int, hosts: Sequence[Sequence[str]]) -> str:
+    """Return the address that adds a chunk. The hosts take turns, and so do the reducers of each."""
+    addresses = hosts[turn % len(hosts)]
+    return addresses[turn // len(hosts) % len(addresses)]
 
 
 def merged_shares(shares: Sequence[int], initial: int) -> list[int]:

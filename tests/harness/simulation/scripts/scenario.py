@@ -35,6 +35,7 @@ LIMITS = (
     ("nodes.frameworks.state_files.RANGE_BYTES", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
     ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
+    ("paramserver.training.replica.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
     ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
     ("paramserver.training.replica.collective.MAX_POLLS", 3),

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from paramserver.cluster import Member
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
-from paramserver.training.replica.layout import layout_of, parts_of
+from paramserver.training.replica.layout import addresses_by_host, layout_of, parts_of, reducer_of
 
 SIZES = st.sampled_from([0, 1, 1000, MAX_CHUNK_SIZE, 3_000_001])
 
 
-@given(st.lists(st.tuples(SIZES, st.sampled_from([*STORAGE_TYPES])), max_size=6))
-def test_chunks_cover_the_arrays(arrays: list[tuple[int, FloatType]]) -> None:
+@given(st.lists(st.tuples(SIZES, st.sampled_from([*STORAGE_TYPES])), max_size=6), st.integers(1, 9))
+def test_chunks_cover_the_arrays(arrays: list[tuple[int, FloatType]], hosts: int) -> None:
     sizes = [size for size, _ in arrays]
     dtypes = tuple(dtype for _, dtype in arrays)
-    layout = layout_of(tuple(sizes), dtypes, 2)
+    layout = layout_of(tuple(sizes), dtypes, 2, hosts)
     covered = [0] * len(sizes)
     for number, (chunk, pieces) in enumerate(zip(layout.chunks, layout.pieces, strict=True)):
         assert sum(stop - start for _, start, stop in pieces) == len(chunk) <= MAX_CHUNK_SIZE
@@ -26,6 +30,25 @@ def test_chunks_cover_the_arrays(arrays: list[tuple[int, FloatType]]) -> None:
             assert layout.chunk_types[number] == dtypes[index]
             covered[index] = stop
     assert covered == sizes
+
+
+@pytest.mark.parametrize("megabytes", [1, 3, 50, 1000])
+@pytest.mark.parametrize("wide", [1, 0.5, 0.1, 0.01])
+def test_hosts_add_equal_shares_of_the_bytes(megabytes: int, wide: float) -> None:
+    sizes = (int(megabytes * 50_000 * wide), int(megabytes * 100_000 * (1 - wide))) * 5
+    for hosts in range(3, 33):
+        addresses = ["0:2", "0:3", *(f"{host}:1" for host in range(hosts))]
+        reducers = addresses_by_host(Member(name="s", incarnation=1, address=a) for a in addresses)
+        layout = layout_of(sizes, ("float32", "bfloat16") * 5, hosts + 1, hosts)
+        added = Counter[str]()
+        for chunk, dtype, turn in zip(layout.chunks, layout.chunk_types, layout.turns, strict=True):
+            host = reducer_of(turn, reducers).partition(":")[0]
+            added[host] += len(chunk) * STORAGE_TYPES[dtype].itemsize
+        assert max(added.values()) < 1.07 * added.total() / hosts
+
+
+def test_a_tiny_model_is_one_chunk() -> None:
+    assert [*map(len, layout_of((5000,), ("float32",), 16, 16).chunks)] == [0, 5000]
 
 
 @given(
