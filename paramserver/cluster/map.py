@@ -197,6 +197,11 @@ class ClusterMap(FrozenModel):
         """Return the run that a table belongs to, or None for a client's table."""
         return next((run for run in self.runs.values() if table in run.tables), None)
 
+    def vacated_hosts(self, owner: ChainOwner) -> tuple[str, ...]:
+        """Return the spare hosts that must hold no replica of a table or of a run's scheduler."""
+        run = self.runs.get(owner.name) if owner.kind == "run" else self.run_of(owner.name)
+        return run.vacated_hosts if run is not None else ()
+
     def scheduler(self, run: str) -> Member | None:
         """Return the primary of a run's scheduler, or None if the run is not active."""
         entry = self.runs.get(run)

@@ -259,6 +259,10 @@ class RunEntry(FrozenModel):
         driver: The name and incarnation of that driver.
         config_lost: True from when the coordinator lost the run's configuration until its driver
             has resubmitted it. Otherwise a missing configuration means that the run was withdrawn.
+        spare_hosts: The hosts on which all of the run's workers are spares, as its scheduler reports.
+        hosts_in_use: The number of hosts that the scheduler has chosen to keep; 0 without spare hosts.
+        vacated_hosts: The spare hosts whose shards the run can do without; see
+            `paramserver.cluster.leader.spares`.
     """
 
     name: str
@@ -275,6 +279,9 @@ class RunEntry(FrozenModel):
     driver: tuple[str, int] | None = None
     config_lost: bool = False
     script: ScriptPlacement | None = None
+    spare_hosts: tuple[str, ...] = ()
+    hosts_in_use: NonNegativeInt64 = 0
+    vacated_hosts: tuple[str, ...] = ()
 
     @property
     def waits_for(self) -> str | None:

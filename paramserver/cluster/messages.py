@@ -56,7 +56,7 @@ class OfferMap(RequestMessage[OfferMapReply]):
 
 @message(1004)
 class TablesChanged:
-    """Reply to `CreateTable` and `DropTable`: the version of a map that includes the change."""
+    """Reply to a request such as `CreateTable`: the version of a map that includes the change."""
 
     version: MapVersion
 
@@ -303,3 +303,24 @@ class AwaitRestore(RequestMessage[TablesChanged]):
     The reply has the version of a cluster map that contains them all. Until the leader has restored
     them, the request fails with `NotReady`.
     """
+
+
+@message(1014)
+class SetSpareHosts(RequestMessage[TablesChanged]):
+    """Ask the leader to keep a run's replicas and reducers off some hosts, and to use all others.
+
+    Attributes:
+        run: The run's name.
+        attempt: Its attempt.
+        scheduler: The name of the sender, which must be the primary of the run's scheduler.
+        incarnation: The sender's incarnation.
+        hosts: See `RunEntry.spare_hosts`.
+        hosts_in_use: See `RunEntry.hosts_in_use`.
+    """
+
+    run: str
+    attempt: int
+    scheduler: str
+    incarnation: int
+    hosts: list[str]
+    hosts_in_use: Size

@@ -253,6 +253,7 @@ class Peer:
             clock=clock,
             address_of=self._address_of,
             unreachable_from=self._unreachable_from,
+            leader_address=self._leader_address,
         )
         self.health: HealthMonitor = HealthMonitor(
             me,
@@ -472,6 +473,8 @@ class Peer:
             detector,
             is_finished=self.runs.is_finished,
             replicas=cluster.replicas,
+            has_explicit_replicas="replicas" in cluster.model_fields_set,
+            row_bytes=self.health.row_bytes,
             recovery_timeout=cluster.recovery_timeout,
             rejoin_grace=self._rejoin_grace,
             clock=self._clock,

@@ -17,6 +17,7 @@ from paramserver.cluster.messages import (
     PeerHealth,
     Probe,
     ProbeReply,
+    SetSpareHosts,
     TablesChanged,
 )
 from paramserver.config import parse_table_spec
@@ -130,6 +131,11 @@ class RequestRouter:
         chains = message.revision, message.owners
         await leader.remove_unreachable(*_link_of(message), *chains, snapshots=message.snapshots)
         return Response(ReportUnreachableReply())
+
+    @handles(SetSpareHosts)
+    async def _set_spare_hosts(self, request: Request[SetSpareHosts]) -> Response:
+        version = await self._require_leader().set_spare_hosts(request.message)
+        return Response(TablesChanged(version))
 
     def _require_leader(self) -> Leader:
         if self.leader is None:

@@ -30,6 +30,7 @@ from paramserver.scheduler.machine.report import RunSummary
 from paramserver.scheduler.messages import WatchRun
 from paramserver.scheduler.replicated.replica import RunReplica
 from paramserver.scheduler.run_document import RunDocument
+from paramserver.scheduler.serving.placement import report_spare_hosts
 from paramserver.scheduler.serving.service import SchedulerService
 
 log = logging.getLogger(__name__)
@@ -77,6 +78,7 @@ class SchedulerHost:
         address_of: Returns the address at which a worker can be probed, by name. That is empty if
             there is none, and None if the worker is no longer a member of the cluster.
         unreachable_from: Returns the names of the shards that a worker cannot connect to, by its name.
+        leader_address: Returns the leader's address, or None while there is no leader.
     """
 
     me: PeerId
@@ -90,6 +92,7 @@ class SchedulerHost:
     clock: Clock = time.monotonic
     address_of: Callable[[str], str | None] = lambda _: ""
     unreachable_from: Callable[[str], Sequence[str]] = lambda _: ()
+    leader_address: Callable[[], str | None] = lambda: None
 
     def __post_init__(self) -> None:
         self._hosted: dict[str, _HostedRun] = {}
@@ -123,11 +126,13 @@ class SchedulerHost:
                 self._hosted.pop(name).task.cancel()
                 self.link_monitor.forget(ChainOwner("run", name))
                 continue
-            hosted.removed.update(removed)
+            # A shard that has given up its replicas on a spare host has not failed.
+            failed = {m for m in removed if m.host not in cluster_map.runs[name].spare_hosts}
+            hosted.removed.update(failed)
             if replica is not None:
                 replica.reconfigure(position)
             if hosted.service is not None:
-                hosted.service.suspect(removed)
+                hosted.service.suspect(failed)
         for name, run in cluster_map.runs.items():
             if name not in self._hosted and self._position(name) is not None:
                 hosted = self._hosted[name] = _HostedRun(run.attempt)
@@ -160,6 +165,11 @@ class SchedulerHost:
                 failover = not replica.is_primary
                 while not await replica.changes.until(lambda: replica.is_primary, self.timeout):
                     pass
+                group.create_task(
+                    report_spare_hosts(
+                        replica.replicated.run, self.me, self.pool, self.view, self.leader_address
+                    )
+                )
                 await self._serve(hosted, replica, failover=failover)
 
     async def _serve(self, hosted: _HostedRun, replica: RunReplica, *, failover: bool) -> None:

@@ -85,10 +85,11 @@ class Calibrate:
     """A BSP task that measures a worker's speed.
 
     The worker computes the first microbatch of `window`, discards the gradient, and reports how long it
-    took.
+    took. If it `is_spare`, it uses the weights that it has, because a pull could delay the steps.
     """
 
     window: Window
+    is_spare: bool = False
 
 
 @message(3004)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakKeyDictionary
 
-from paramserver.base import MIN_RETRY_DELAY, Notifier, SerialExecutor
+from paramserver.base import MIN_RETRY_DELAY, Clock, Notifier, SerialExecutor, precise_clock
 from paramserver.config import TableSpec
 from paramserver.errors import (
     ConnectionLost,
@@ -80,6 +81,7 @@ class Applier:
     Attributes:
         published: Notified when work completes or other state changes that requests wait for. Its
             topics are the names of tables.
+        busy_seconds: The total duration of the jobs, replays and bursts' updates so far.
     """
 
     def __init__(self, open_device: Callable[[], OptimizerBackend]) -> None:
@@ -96,11 +98,14 @@ class Applier:
         self._decoding = WeakKeyDictionary[ShardTable, asyncio.Lock]()
         self._unwritten: deque[RowPartition] = deque()
         self._wake = asyncio.Event()
+        self._clock: Clock = time.perf_counter
         self.published = Notifier()
+        self.busy_seconds = 0.0
 
     async def prepare(self) -> None:
         """Open the compute device. The optimizer kernels are compiled later, on first use."""
         loop = asyncio.get_running_loop()
+        self._clock = precise_clock()
         self._device = await loop.run_in_executor(self._thread, self._open_device)
         self._codec_runner = CodecRunner(self._device.info)
 
@@ -224,7 +229,14 @@ class Applier:
         with self._device_lock:
             if self._device is None:
                 raise ConnectionLost("this shard is shutting down")
-            return function(*arguments)
+            return self._timed(function, *arguments)
+
+    def _timed(self, function: Callable[..., T], *arguments: object) -> T:
+        started = self._clock()
+        result = function(*arguments)
+        elapsed = self._clock() - started
+        self.busy_seconds += elapsed
+        return result
 
     async def run(self) -> None:
         """Execute queued work until cancelled."""
@@ -275,7 +287,7 @@ class Applier:
             for optimizer in table.optimizers:
                 if optimizer not in self._inline_runners:
                     return False
-            job.run(self._inline_runners)
+            self._timed(job.run, self._inline_runners)
         except Exception as error:
             self._complete(queued, error)
         else:

@@ -110,6 +110,11 @@ class Shard:
             )
         self._applier.published.notify()
 
+    @property
+    def busy_seconds(self) -> float:
+        """The time that this shard has spent on updates so far, as a primary or as a backup."""
+        return self._applier.busy_seconds
+
     def begin_steps(
         self, name: str, attempt: int, worker: PeerId, step: int, previous: StepTransaction | None
     ) -> StepTransaction | None:

@@ -9,6 +9,7 @@ should be. The election is in `paramserver.cluster.coordination`, and failure de
     decisions         chooses the next change, ends runs, and adds and drops tables
     failover          removes failed replicas from chains, and adds replacements
     reducers          chooses the shards that add up a script's gradients
+    spares            decides which spare hosts of a run give up their replicas
     partitions        chooses the shards to do without while a link is broken
     admission         decides which queued runs start, and which shards a table avoids
     allocation        divides workers fairly among runs

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from paramserver.base import describe_shortfall
+from paramserver.base import ChainOwner, describe_shortfall
 from paramserver.cluster.leader.allocation import Demand, allocate
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered, workers_for
 from paramserver.cluster.map import ClusterMap
@@ -33,6 +33,8 @@ STAGED_COPIES = 2
 """The most memory that a shard uses for staged sums, as a multiple of the whole table's weights."""
 MAX_IMBALANCE = 2
 """Slices that a shard may hold beyond its share of a balanced table."""
+ROW_HEADROOM = 2
+"""Sparse tables fit on fewer shards only while they could still grow by this factor there."""
 
 
 def schedule_runs(view: LeaderView) -> ClusterMap:
@@ -117,14 +119,28 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
     shards, tables = available_shards(view), cluster_map.tables
     outside = _hosts_outside_preferred_group(view)
     avoided = frozenset(shard for shard in shards if shard.host in outside)
-    others = [view.present[shard.name] for shard in shards if shard not in avoided]
-    hosts = len({peer.member.host for peer in others})
-    if not avoided or not hosts:
+    others = [shard for shard in shards if shard not in avoided]
+    if not avoided or not others or not fits_on(view, cluster_map, others):
         return {}
-    needed = sum(_most_bytes(view, cluster_map, name, hosts) for name in tables)
-    if any(peer.memory is not None and needed > peer.memory for peer in others):
-        return {}
-    return {name: avoided for name, e in tables.items() if e.replicas <= hosts and not e.spec.rows}
+
+    def has_enough_hosts(name: str) -> bool:
+        vacated = cluster_map.vacated_hosts(ChainOwner("table", name))
+        remaining = [shard for shard in others if shard.host not in vacated]
+        if len({shard.host for shard in remaining}) < tables[name].replicas:
+            return False
+        return not vacated or fits_on(view, cluster_map, remaining)
+
+    return {
+        name: avoided for name, e in tables.items() if not e.spec.rows and has_enough_hosts(name)
+    }
+
+
+def fits_on(view: LeaderView, cluster_map: ClusterMap, shards: Sequence[Member]) -> bool:
+    """Return True if ``shards``, which are at least one, have the memory for all tables of a map."""
+    hosts = len({shard.host for shard in shards})
+    needed = sum(_most_bytes(view, cluster_map, name, hosts) for name in cluster_map.tables)
+    limits = (view.present[shard.name].memory for shard in shards)
+    return all(limit is None or needed <= limit for limit in limits)
 
 
 def in_preferred_group(view: LeaderView, shards: Sequence[Member]) -> list[Member]:
@@ -164,9 +180,8 @@ def _most_bytes(view: LeaderView, cluster_map: ClusterMap, name: str, hosts: int
     """Return the most bytes that a table needs on one shard if it is spread over ``hosts`` hosts."""
     entry = cluster_map.tables[name]
     share = min(entry.replicas / hosts + MAX_IMBALANCE / entry.slices, 1)
-    return share * (
-        table_bytes(entry.spec, entry.replicas) + _primary_bytes(view, cluster_map, name)
-    )
+    dense = table_bytes(entry.spec, entry.replicas) + _primary_bytes(view, cluster_map, name)
+    return share * (dense + ROW_HEADROOM * view.row_bytes.get(name, 0))
 
 
 def _primary_bytes(view: LeaderView, cluster_map: ClusterMap, name: str) -> int:

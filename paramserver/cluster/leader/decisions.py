@@ -11,6 +11,7 @@ from paramserver.cluster.leader.admission import place_table, schedule_runs
 from paramserver.cluster.leader.failover import lost_chains, repair_chains
 from paramserver.cluster.leader.moves import rebalance
 from paramserver.cluster.leader.reducers import place_reducers
+from paramserver.cluster.leader.spares import vacate_hosts
 from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import RunEntry
@@ -46,7 +47,14 @@ def decide(view: LeaderView) -> Decision:
         decision = Decision(map=_flag_lost_runs(view))
     else:
         decision = _end_run(view)
-        steps = [_flag_lost_runs, repair_chains, place_reducers, schedule_runs, rebalance]
+        steps = [
+            _flag_lost_runs,
+            vacate_hosts,
+            repair_chains,
+            place_reducers,
+            schedule_runs,
+            rebalance,
+        ]
         if view.map.recovering:
             steps = [_end_recovery, _flag_lost_runs, place_reducers, schedule_runs]
         for step in steps:

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from functools import cache, partial
 from itertools import pairwise
 
 from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.leader.admission import avoided_shards
 from paramserver.cluster.leader.view import (
     LeaderView,
-    available_shards,
     is_registered,
     is_unavailable,
+    shards_for,
 )
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Chain, Member
@@ -28,7 +29,8 @@ def repair_chains(view: LeaderView) -> ClusterMap:
     - An unresponsive replica is removed only if another replica of its chain responded to the leader's
       last probe. Otherwise the other replicas may be dead, and the unresponsive replica may come back
       with the only remaining data.
-    - A draining replica stays until the chain has as many other replicas as the cluster allows.
+    - A draining replica stays until the chain has as many other replicas as the cluster allows. So
+      does a replica on a host that its run has vacated.
     - A replica that is cut off is removed like an unresponsive one. If it is the last, a shard that it
       can reach joins the chain first.
     - A chain that could span more hosts gains a joining replica, and later loses a colocated one.
@@ -37,13 +39,17 @@ def repair_chains(view: LeaderView) -> ClusterMap:
 
     Returns ``view.map`` itself if nothing changes.
     """
-    shards, load = available_shards(view), _slice_counts(view.map)
-    leaving = {peer.member for peer in view.present.values() if peer.leaving}
-    leaving |= {view.present[shard.name].member for shard in view.cut_off}
-    hosts = {peer.host for peer in shards}
+    load = _slice_counts(view.map)
+    draining = {peer.member for peer in view.present.values() if peer.leaving}
+    draining |= {view.present[shard.name].member for shard in view.cut_off}
+    shards_of = cache(partial(shards_for, view))
     avoided_by = _avoided_by_owner(view)
 
     def repair(chain: Chain) -> Chain:
+        shards = shards_of(chain.owner)
+        hosts = {peer.host for peer in shards}
+        vacated = view.map.vacated_hosts(chain.owner)
+        leaving = draining | {peer for peer in chain.all_members if peer.host in vacated}
         members = tuple(peer for peer in chain.members if not is_unavailable(view, peer))
         if all(peer.id in view.unconfirmed for peer in members):
             return chain
@@ -70,7 +76,7 @@ def repair_chains(view: LeaderView) -> ClusterMap:
                 free = [peer for peer in shards if peer not in behind]
                 joining = _pick_joining(staying, free, load, _last_resorts(view, kept, avoided))
             elif members == kept and any(peer in avoided for peer in kept):
-                joining = _pick_joining(kept, _replacements(view, kept, avoided), load)
+                joining = _pick_joining(kept, _replacements(view, kept, shards, avoided), load)
             load.update({joining: chain.slices} if joining is not None else {})
         return chain.repaired(members, joining)
 
@@ -101,7 +107,6 @@ def remove_unreachable(
             Commits are not blocked in that case, so a joining replica stays unless another shard is
             eligible.
     """
-    shards = [peer for peer in available_shards(view) if peer.id != successor]
     load, avoided_by = _slice_counts(view.map), _avoided_by_owner(view)
 
     def remove(chain: Chain) -> Chain:
@@ -110,6 +115,7 @@ def remove_unreachable(
             return chain
         if (sender, successor) not in pairwise(order):
             return chain
+        shards = [peer for peer in shards_for(view, chain.owner) if peer.id != successor]
         is_joining = joining is not None and joining.id == successor
         avoided = avoided_by.get(chain.owner, ())
         hosts = {peer.host for peer in chain.members if peer in shards}
@@ -119,7 +125,9 @@ def remove_unreachable(
         if rejected is not None:
             if chain.target and is_joining:
                 return chain
-            candidates = _replacements(view, chain.members, avoided) if is_optional else shards
+            candidates = (
+                _replacements(view, chain.members, shards, avoided) if is_optional else shards
+            )
             eligible = [peer for peer in candidates if (peer.id, chain.owner) not in rejected]
             if len(chain.members) >= chain.replicas:  # only host diversity is missing
                 used_hosts = {peer.host for peer in chain.members}
@@ -260,15 +268,18 @@ def _last_resorts(
 
 
 def _replacements(
-    view: LeaderView, members: Sequence[Member], avoided: Collection[Member]
+    view: LeaderView,
+    members: Sequence[Member],
+    shards: Sequence[Member],
+    avoided: Collection[Member],
 ) -> list[Member]:
-    """Return the available shards that could take over from a chain member in ``avoided``.
+    """Return those ``shards`` that could take over from a chain member in ``avoided``.
 
     A replacement must be on a host that the chain does not use yet, and must not be one of the
     `_last_resorts`.
     """
     used_hosts, unfit = {peer.host for peer in members}, _last_resorts(view, members, avoided)
-    return [s for s in available_shards(view) if s not in unfit and s.host not in used_hosts]
+    return [s for s in shards if s not in unfit and s.host not in used_hosts]
 
 
 def _pick_joining(

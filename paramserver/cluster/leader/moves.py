@@ -14,7 +14,7 @@ from itertools import groupby
 from paramserver.base import PeerId
 from paramserver.cluster.leader.admission import BSP_VERSIONS, avoided_shards
 from paramserver.cluster.leader.balance import merge, next_move
-from paramserver.cluster.leader.view import LeaderView, available_shards
+from paramserver.cluster.leader.view import LeaderView, available_shards, shards_for
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Chain, Member
 from paramserver.config import ITEMSIZE, TableSpec
@@ -61,9 +61,9 @@ def rebalance(view: LeaderView) -> ClusterMap:
     """Return the cluster map with one more move started, or ``view.map`` itself if none is due.
 
     No move starts while a shard's health is in doubt or a chain is being repaired. A table also waits
-    if its next move would need a broken link. No move involves a table's `avoided_shards`:
-    `paramserver.cluster.leader.failover.repair_chains` first takes the table's replicas off those
-    shards.
+    if its next move would need a broken link. No move involves a table's `avoided_shards` or vacated
+    hosts: `paramserver.cluster.leader.failover.repair_chains` first takes the table's replicas off
+    those.
     """
     shards = available_shards(view)
     in_doubt = not view.quiesced or view.suspects
@@ -77,11 +77,11 @@ def rebalance(view: LeaderView) -> ClusterMap:
     avoided_by = avoided_shards(view, view.map)
     for (kind, name), same in groupby(chains, key=lambda chain: chain.owner):
         own = [*same]
-        usable = available - avoided_by[name] if name in avoided_by else available
+        receivers = [s for s in shards_for(view, own[0].owner) if s not in avoided_by.get(name, ())]
+        usable = set(receivers)
         if kind == "table" and all(
             not chain.in_transition and usable.issuperset(chain.members) for chain in own
         ):
-            receivers = [s for s in shards if s in usable] if name in avoided_by else shards
             changed = _advance(own, view.map.tables[name].spec, receivers, view.map.revision + 1)
             if changed is not None and not any(_needs_broken_link(view, c) for c in changed):
                 cluster_map = view.map.with_table_chains(name, changed)

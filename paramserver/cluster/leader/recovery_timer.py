@@ -4,16 +4,26 @@ from __future__ import annotations
 
 from paramserver.base import PauseAwareClock
 from paramserver.cluster.leader.failover import missing_replicas
-from paramserver.cluster.leader.view import LeaderView, is_registered
+from paramserver.cluster.leader.view import LeaderView, available_shards, is_registered
 from paramserver.config import RunSpec
 
 MAX_POLL_GAP = 5.0
 """Longest expected gap between two leader checks, in seconds; longer gaps mean a paused process."""
 
 
-def _patience(spec: RunSpec, peer: tuple[str, int]) -> float:
-    """Return the seconds for which a run waits for a missing peer."""
-    return (spec.pause_timeout if peer == spec.driver else None) or spec.recovery_timeout
+def _patience(view: LeaderView, spec: RunSpec, peer: tuple[str, int]) -> float:
+    """Return the seconds for which a run waits for a missing peer.
+
+    A run that has gone down to one host relies on its checkpoints. If a spare host can resume from
+    them, the run waits only long enough to outlast a brief outage.
+    """
+    if peer == spec.driver:
+        return spec.pause_timeout or spec.recovery_timeout
+    run = view.map.runs[spec.name]
+    has_spare = any(shard.host in run.spare_hosts for shard in available_shards(view))
+    if run.hosts_in_use == 1 and has_spare:
+        return min(spec.timeout, spec.recovery_timeout)
+    return spec.recovery_timeout
 
 
 class RecoveryTimer:
@@ -50,7 +60,7 @@ class RecoveryTimer:
         return frozenset(
             peer
             for (run, peer), since in self._missing_since.items()
-            if now - since <= _patience(view.runs[run], peer)
+            if now - since <= _patience(view, view.runs[run], peer)
         )
 
     def abandoned_runs(self, view: LeaderView, now: float) -> frozenset[str]:

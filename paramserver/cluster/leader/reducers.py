@@ -19,17 +19,18 @@ def place_reducers(view: LeaderView) -> ClusterMap:
         if run.script is None:
             continue
         current = [view.map.members[index] for index in run.script.reducers]
-        chosen = _choose(view, current)
+        chosen = _choose(view, current, run.spare_hosts)
         if chosen != current:
             return view.map.with_reducers(name, chosen)
     return view.map
 
 
-def _choose(view: LeaderView, current: list[Member]) -> list[Member]:
+def _choose(view: LeaderView, current: list[Member], spare_hosts: tuple[str, ...]) -> list[Member]:
     """Return the ``current`` reducers that are still usable, followed by any new shards.
 
     A current reducer stays while it may only be registering again after an outage of the coordinator.
-    A new shard must have answered the leader's latest probe.
+    A new shard must have answered the leader's latest probe. The shards of ``spare_hosts`` are used
+    only if there is no other.
     """
     leaving = {peer.member for peer in view.present.values() if peer.leaving}
     kept = [
@@ -42,4 +43,6 @@ def _choose(view: LeaderView, current: list[Member]) -> list[Member]:
         for shard in available_shards(view)
         if shard not in kept and shard.id not in view.unconfirmed
     ]
-    return in_preferred_group(view, kept + added)
+    usable = kept + added
+    in_use = [shard for shard in usable if shard.host not in spare_hosts]
+    return in_preferred_group(view, in_use or usable)

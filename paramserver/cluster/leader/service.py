@@ -54,11 +54,12 @@ from paramserver.cluster.leader.moves import BrokenLinks
 from paramserver.cluster.leader.partitions import hidden_from, with_cut_off_shards
 from paramserver.cluster.leader.recovery_timer import RecoveryTimer
 from paramserver.cluster.leader.roll_call import RollCall
+from paramserver.cluster.leader.spares import set_spare_hosts
 from paramserver.cluster.leader.view import LeaderView, Registration, is_registered
 from paramserver.cluster.map import ClusterMap, parse_map, read_map
 from paramserver.cluster.map_entries import Member, RunEntry
 from paramserver.cluster.map_view import MapView
-from paramserver.cluster.messages import GetMap, MapVersion, ProbeReply
+from paramserver.cluster.messages import GetMap, MapVersion, ProbeReply, SetSpareHosts
 from paramserver.cluster.run_specs import RunSpecs
 from paramserver.cluster.stored_map import StoredMap
 from paramserver.config import RunSpec, TableSpec, WorkerScope
@@ -92,6 +93,8 @@ class Leader:
         detector: Reports unreachable members.
         is_finished: Asks the scheduler at an address whether the named run has finished.
         replicas: Replication factor of new tables.
+        has_explicit_replicas: True if the user has set that factor.
+        row_bytes: Returns `LeaderView.row_bytes`.
         recovery_timeout: Seconds to wait for a driver to resubmit a run that the coordinator lost.
         rejoin_grace: Seconds from now in which peers that know an earlier map may still rejoin.
         clock: Returns monotonic seconds.
@@ -110,6 +113,8 @@ class Leader:
     _: KW_ONLY
     is_finished: Callable[[str, str], Awaitable[bool]]
     replicas: int
+    has_explicit_replicas: bool
+    row_bytes: Callable[[], Mapping[str, int]]
     recovery_timeout: float
     rejoin_grace: float = 0.0
     clock: Clock = time.monotonic
@@ -317,6 +322,14 @@ class Leader:
         """
         return await self.update_map(lambda view: drop_table(view, name, attempt))
 
+    async def set_spare_hosts(self, request: SetSpareHosts) -> MapVersion:
+        """Record a run's spare hosts, and return the version of the resulting map.
+
+        Raises:
+            NotReady: This peer is not the leader.
+        """
+        return await self.update_map(lambda view: set_spare_hosts(view, request))
+
     async def finish_catch_up(
         self, sender: PeerId, successor: PeerId, chain_version: int, owners: Collection[ChainOwner]
     ) -> None:
@@ -441,6 +454,8 @@ class Leader:
             runs,
             ended,
             replicas=self.replicas,
+            has_explicit_replicas=self.has_explicit_replicas,
+            row_bytes=self.row_bytes(),
             stale_outcomes=stale_outcomes,
             invalid_runs={
                 name: reason for name, reason in self._specs.invalid_runs.items() if is_name(name)

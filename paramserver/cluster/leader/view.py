@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from paramserver.base import PeerId
+from paramserver.base import ChainOwner, PeerId
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.map_entries import Member, RunEntry
 from paramserver.config import RunSpec, WorkerScope
@@ -60,6 +60,9 @@ class LeaderView:
         cut_off: The shards that must give up their replicas because of a broken link; see
             `paramserver.cluster.leader.partitions`.
         max_map_bytes: The size of the map, serialized as JSON, beyond which no move starts.
+        has_explicit_replicas: True if the user has set ``replicas``, so that no run gives up a replica
+            for speed.
+        row_bytes: The memory of one replica of each table's sparse rows, as far as it is known.
     """
 
     present: Mapping[str, Registration]
@@ -83,6 +86,8 @@ class LeaderView:
     broken_links: frozenset[tuple[PeerId, PeerId]] = frozenset()
     cut_off: frozenset[PeerId] = frozenset()
     max_map_bytes: float = math.inf
+    has_explicit_replicas: bool = False
+    row_bytes: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def lost_runs(self) -> list[str]:
@@ -123,6 +128,12 @@ def available_shards(view: LeaderView) -> list[Member]:
     members = [p.member for p in view.present.values() if "shard" in p.roles and not p.leaving]
     unusable = view.unreachable | view.cut_off | view.unchecked
     return sorted((m for m in members if m.id not in unusable), key=lambda member: member.name)
+
+
+def shards_for(view: LeaderView, owner: ChainOwner) -> list[Member]:
+    """Return the `available_shards` that may hold replicas of a table or of a run's scheduler."""
+    vacated = view.map.vacated_hosts(owner)
+    return [shard for shard in available_shards(view) if shard.host not in vacated]
 
 
 def workers_for(view: LeaderView, run: RunSpec | RunEntry) -> list[str]:

@@ -234,7 +234,8 @@ class _Assessment:
     def _explain_shortfall(self, chain: Chain) -> tuple[str, tuple[str, ...]] | None:
         """Explain why a chain has too few replicas, and name the peers that are the cause.
 
-        Return None if no shard was lost, and whoever started the cluster accepts so few shards.
+        Return None if no shard was lost, and whoever started the cluster accepts so few shards, or
+        if the chain's run has chosen to do without the other hosts.
         """
         view, joining = self._view, chain.joining
         if failed := [member for member in chain.members if not self._is_live(member)]:
@@ -245,6 +246,9 @@ class _Assessment:
                 return text, (joining.name,)
             return f"a new replica is still being copied to {joining.name}", ()
         others = [shard for shard in self._shards if shard.member not in chain.members]
+        vacated = view.map.vacated_hosts(chain.owner)
+        if vacated and all(shard.member.host in vacated for shard in others):
+            return None
         if blocked := [shard.member for shard in others if shard.member in self._blocked]:
             return self._explain_loss(blocked)
         if any(not shard.leaving for shard in others):

@@ -44,7 +44,7 @@ from paramserver.monitor.health.assessment import (
     HealthTracker,
     merge_problems,
 )
-from paramserver.monitor.health.row_usage import have_same_slices, limit_reports
+from paramserver.monitor.health.row_usage import estimate_row_bytes, have_same_slices, limit_reports
 from paramserver.rpc import Request, Response, TransferTimes, collect_handlers, handles
 from paramserver.scheduler import FollowDocument, SchedulerHost, checkpoint_age
 from paramserver.shard import SliceStore
@@ -112,6 +112,10 @@ class HealthMonitor:
     def checkpoints(self) -> dict[str, RunCheckpoint]:
         """Return the latest known checkpoint of each active run, by the run's name."""
         return self._merge_checkpoints(self.view.map.runs, [self.own])
+
+    def row_bytes(self) -> dict[str, int]:
+        """Return the estimated memory of one replica of each table's rows, by the table's name."""
+        return estimate_row_bytes(self.view.map, self._published.rows)
 
     def _merge_checkpoints(
         self, runs: Iterable[str], reports: Iterable[PeerHealth]

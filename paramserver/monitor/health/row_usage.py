@@ -82,6 +82,20 @@ def describe_rows(
     return documents
 
 
+def estimate_row_bytes(cluster_map: ClusterMap, reports: Mapping[str, ShardRows]) -> dict[str, int]:
+    """Return the memory of one replica of each table's rows, by the table's name.
+
+    While slices move, some are reported twice or not at all, so the estimate uses the mean slice.
+    """
+    sizes = {}
+    for name, entry in cluster_map.tables.items():
+        parts = [report["tables"][name] for report in reports.values() if name in report["tables"]]
+        slices = sum(part["slices"] for part in parts)
+        if slices:
+            sizes[name] = sum(sum(part["bytes"]) for part in parts) * entry.slices // slices
+    return sizes
+
+
 def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
     """Trim the shards' reports of sparse table sizes to `MAX_COUNTS` row counts in total.
 

@@ -202,8 +202,8 @@ class BspSteps:
 
     @staticmethod
     def _trains_alone(worker: Worker, workers: Workers) -> bool:
-        """Return True if no worker but this one has a measured speed, as while the second one joins."""
-        return all(other is worker or other.speed is None for other in workers.active.values())
+        """Return True if no other worker in use has a measured speed, as while a second one joins."""
+        return all(other is worker or other.speed is None for other in workers.in_use)
 
     def _next_position(self) -> tuple[int, int] | None:
         """Return the epoch and the example position at which the next steps to assign begin.
@@ -337,7 +337,7 @@ class BspSteps:
         count = item.share(worker.id)
         waiting = [
             other
-            for other in workers.enabled
+            for other in workers.in_use
             if other.assigned_at is None and other.speed is not None and other.straggling is None
             if not other.is_doubtful and (other.step >= worker.step or other.id not in item.ranges)
         ]

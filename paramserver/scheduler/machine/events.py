@@ -111,6 +111,13 @@ class EvalStatsReceived:
     stats: bytes
 
 
+@message(3510)
+class PlacementChanged:
+    """The run's replicas or reducers have begun to move, or have arrived."""
+
+    is_moving: bool
+
+
 ControlRequest = (
     StopRun
     | TakeSnapshot
@@ -137,6 +144,7 @@ Observation = (
     | Disconnected
     | Suspected
     | CutOff
+    | PlacementChanged
     | RequestExpired
     | EvictionConfirmed
     | EvalStatsReceived

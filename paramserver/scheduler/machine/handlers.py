@@ -9,6 +9,7 @@ from paramserver.scheduler.machine.events import (
     CutOff,
     Disconnected,
     Event,
+    PlacementChanged,
     Query,
     Stalled,
     Suspected,
@@ -54,6 +55,8 @@ def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
             run.evict(
                 PeerId(event.worker, event.incarnation), "graceful shutdown", now, cause="left"
             )
+        case PlacementChanged():
+            run.is_moving = event.is_moving
         case StopRun():
             run.stop(event.reason, now)
         case Stalled():

@@ -84,6 +84,9 @@ class Run(ABC):
         has_adapted: Whether a review has changed the number of microbatches in this attempt.
         has_stalled_worker: Whether the last tick has spared a worker that makes no progress, because
             the shards were in doubt. The service then probes them, and ticks again if they all respond.
+        is_moving: Whether the leader has yet to finish moving the run's replicas or reducers.
+        hosts_in_use: The number of hosts in use when the spares last changed. A loss does not lower it,
+            because the leader would take that as permission to keep fewer replicas.
         stop_reason: Why the user stopped the run.
         snapshot: The result of `progress` that was saved for the last checkpoint request.
     """
@@ -109,6 +112,8 @@ class Run(ABC):
     reviewed_step: int = 0
     has_adapted: bool = False
     has_stalled_worker: bool = False
+    is_moving: bool = False
+    hosts_in_use: int = 0
     stop_reason: str | None = None
     snapshot: dict[str, Any] | None = None
 
@@ -176,12 +181,13 @@ class Run(ABC):
     def set_spares(self, spares: dict[str, str], now: float) -> None:
         """Replace the run's spares. ``spares`` has the reason for each, by the worker's name."""
         self.workers.spares = spares
+        self.hosts_in_use = len({worker.host for worker in self.workers.in_use})
         self.reschedule()
 
     @property
     def is_switching(self) -> bool:
         """True while workers or their data are on the move, so that steps are not typical."""
-        return False
+        return self.is_moving
 
     # Phases
 

@@ -6,5 +6,6 @@ It makes no scheduling decisions; those are in `paramserver.scheduler.machine`.
     service      the request handlers and the timer; start reading here
     long_poll    holds a worker's request open until the run has a task or a permit for it
     evictions    makes every primary reject an evicted worker's pushes
+    placement    tells the leader the run's spare hosts
     probes       checks that the shards are alive before a worker is evicted for not reaching them
 """

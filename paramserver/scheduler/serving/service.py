@@ -41,6 +41,7 @@ from paramserver.scheduler.machine.events import (
     Disconnected,
     EvalStatsReceived,
     Event,
+    PlacementChanged,
     Query,
     RequestExpired,
     Stalled,
@@ -81,6 +82,7 @@ from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.evictions import Evictions
 from paramserver.scheduler.serving.long_poll import LongPolls, Reply
+from paramserver.scheduler.serving.placement import is_moving
 from paramserver.scheduler.serving.probes import ShardProbes, responds
 from paramserver.scheduler.state.journal import MAX_EVENTS
 
@@ -330,6 +332,9 @@ class SchedulerService:
             self._watched.clear()
 
     def _tick(self, *, shards_in_doubt: bool) -> None:
+        moving = is_moving(self.run, self._view.map)
+        if moving != self.run.is_moving:
+            self.handle(PlacementChanged(moving))
         self.handle(Tick(starved=self._withheld is not None, shards_in_doubt=shards_in_doubt))
 
     def _shards(self, *, with_backups: bool) -> set[Member]:

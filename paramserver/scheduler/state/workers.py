@@ -88,6 +88,7 @@ class Workers:
         non_finite: (step, time, stable worker name, message) of each NaN or infinite result.
         disabled: Names of the workers that get no work. They stay active, and may rejoin.
         spares: Why each spare was set aside, by name. An entry outlasts a restart of its worker.
+        hosts: The host of each worker that has joined, by name.
         links: The newest measurement of each host's link, by `Worker.host`.
     """
 
@@ -106,6 +107,7 @@ class Workers:
     non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
     disabled: set[str] = field(default_factory=set)
     spares: dict[str, str] = field(default_factory=dict)
+    hosts: dict[str, str] = field(default_factory=dict)
     links: dict[str, LinkSpeed] = field(default_factory=dict)
 
     @property
@@ -122,6 +124,12 @@ class Workers:
     def in_use(self) -> list[Worker]:
         """The enabled workers that are not spares, in join order."""
         return [worker for worker in self.enabled if not self.is_spare(worker)]
+
+    @property
+    def spare_hosts(self) -> set[str]:
+        """The hosts that have a spare, even one that is restarting, and no worker in use."""
+        hosts = {self.hosts[name] for name in self.spares if name in self.hosts}
+        return hosts - {worker.host for worker in self.in_use}
 
     def is_spare(self, worker: Worker) -> bool:
         """Return True if the run has set a worker aside, so that no step should wait for it."""
@@ -188,6 +196,7 @@ class Workers:
         self.active[worker.id] = worker
         self.by_name[worker.id.name] = worker.id
         name = worker.id.name
+        self.hosts[name] = worker.host
         self.preparing.pop(name, None)
         rejoined = any(other.name == name for other in self.evicted)
         self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
@@ -218,21 +227,23 @@ class Workers:
         return worker
 
     def is_eligible(self, worker: Worker) -> bool:
-        """Return True if a worker may get tasks, because it is neither disabled nor a straggler.
-
-        A straggler may get tasks too if all enabled workers are stragglers.
-        """
+        """Return True if a worker may get tasks; see `eligible`."""
         if self.is_disabled(worker):
             return False
-        return worker.straggling is None or all(w.straggling for w in self.enabled)
+        if worker.straggling is None and not self.is_spare(worker):
+            return True
+        return worker.id in self.eligible()
 
     def eligible(self) -> list[PeerId]:
-        """Return the enabled workers that are not stragglers.
+        """Return the workers in use that are not stragglers.
 
-        If every enabled worker is a straggler, all of them are returned, so that the run can go on.
+        If there is none, the spares are returned, and failing that the stragglers, so that the run can
+        go on.
         """
         enabled = self.enabled
-        return [w.id for w in enabled if w.straggling is None] or [w.id for w in enabled]
+        healthy = [worker for worker in enabled if worker.straggling is None]
+        in_use = [worker for worker in healthy if not self.is_spare(worker)]
+        return [worker.id for worker in in_use or healthy or enabled]
 
     # Failure detection
 

@@ -47,15 +47,21 @@ class SpeedMeter:
 
     Times are in seconds of a monotonic clock.
 
+    Args:
+        payload: See `Speed.payload`.
+
     Attributes:
         is_warm: True once enough was measured to compare this worker with others.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, payload: int = 0) -> None:
+        self._payload = payload
+        self._update = _Samples()
+        self._last_update: tuple[int, float] | None = None
         self.reset()
 
     def reset(self) -> None:
-        """Forget all measurements."""
+        """Forget the measurements, except those of updates, which a calibration cannot repeat."""
         self._example, self._transfer, self._step = _Samples(), _Samples(), _Samples()
         self._changed = self.is_warm = self._is_remote = False
         self._samples, self._first_start = 0, 0.0
@@ -105,6 +111,15 @@ class SpeedMeter:
         """Record the duration of a whole step, including the wait for other workers."""
         self._step.add(seconds, now)
 
+    def record_updates(self, step: int, total: float, now: float) -> None:
+        """Record that the worker's own shard has computed for ``total`` seconds up to ``step``."""
+        if self._last_update is not None:
+            last_step, last_total = self._last_update
+            if step <= last_step:
+                return
+            self._update.add((total - last_total) / (step - last_step), now)
+        self._last_update = (step, total)
+
     @property
     def step(self) -> float:
         """The estimated duration of a whole step; 0 until one has been measured."""
@@ -136,5 +151,12 @@ class SpeedMeter:
     def pop_speed(self) -> Speed | None:
         """Return the estimate if a microbatch has ended since the last call, else None."""
         changed, self._changed = self._changed, False
-        speed = Speed(self._example.median, self.transfer, self.step, self.is_warm)
+        speed = Speed(
+            self._example.median,
+            self.transfer,
+            self.step,
+            self.is_warm,
+            fixed=self._update.median,
+            payload=self._payload,
+        )
         return speed if changed else None

@@ -242,6 +242,9 @@ class Cluster:
             replicas=replicas,
             shard_memory=shard_memory or 1 << 40,
         )
+        config.model_fields_set.remove(
+            "replicas"
+        )  # as a default, it lets a run go down to one host
         self.config = PeerConfig(cluster=config)
         self.host = Member(self, "host", shard=False, worker=False)
         self.storage: Directory | None = None

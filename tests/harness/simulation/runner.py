@@ -50,6 +50,7 @@ from tests.harness.simulation.scripts.operating_system import simulated_system
 from tests.harness.simulation.scripts.run import run_script_scenario
 from tests.harness.simulation.scripts.scenario import ScriptScenario
 from tests.harness.simulation.slow_network import Ledger, ShadowChecker, generate_slow_network
+from tests.harness.simulation.spares import chosen_spares, random_spares
 from tests.harness.simulation.staging import StagingChecker
 from tests.harness.simulation.takeovers import checked_takeovers
 from tests.harness.simulation.trace import Trace
@@ -189,6 +190,9 @@ def simulate_scenario(
                 observers.enter_context(ledger.installed())
         if isinstance(scenario, ScriptScenario):
             observers.enter_context(simulated_system(loop, Path(directory)))
+        if isinstance(scenario, Scenario) and scenario.switches:
+            min_hosts = 2 if scenario.keeps_a_replica and scenario.faults else 1
+            observers.enter_context(chosen_spares(random_spares(seed, min_hosts, events)))
         observers.enter_context(ReplayChecker(seed, loop.violations.append, events).installed())
         observers.enter_context(StagingChecker(loop.violations.append, events).installed())
         try:

@@ -67,6 +67,8 @@ SMALL_LIMITS_RATE = 0.4
 """Fraction of the scenarios with sparse tables in which even small transfers take several messages."""
 HOSTS_RATE = 0.6
 """Fraction of the scenarios whose members are on several hosts."""
+SWITCHES_RATE = 0.5
+"""Fraction of the BSP runs on several hosts that set random workers aside."""
 MOMENTUM_RATE = 0.8
 """Fraction of the BSP runs on several hosts whose optimizer has state, so that backups replay steps."""
 MOVES_DURATION = 1.5
@@ -99,6 +101,7 @@ class Scenario:
         stops_after: The step after which the user stops the run, and then resumes it.
         hosts: One letter for the host of each member; by default, all share one.
         publishes: Whether clients write and pull a synchronous table beside the run.
+        switches: Whether BSP runs set random workers aside as spares, and use them again.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -120,11 +123,12 @@ class Scenario:
     stops_after: int | None = None
     hosts: str = ""
     publishes: bool = False
+    switches: bool = False
 
     @property
     def is_fault_free(self) -> bool:
         """True if there are no faults, no message loss, no moves and no other runs."""
-        return not (self.faults or self.lossy or self.resizes or self.neighbors)
+        return not (self.faults or self.lossy or self.resizes or self.neighbors or self.switches)
 
     @property
     def resizes(self) -> bool:
@@ -190,6 +194,7 @@ class Scenario:
             + f"; momentum {optimizer.momentum}" * (optimizer.name == "momentum")
             + "; clipped" * optimizer.clips
             + "; publishes" * self.publishes
+            + "; switches" * self.switches
             + "; controlled" * self.controlled
             + f"; stops after step {self.stops_after}" * (self.stops_after is not None)
             + f"; diloco {spec.diloco}" * (spec.diloco is not None)
@@ -218,7 +223,9 @@ def generate_scenario(seed: int, *, rows: bool = False) -> Scenario:
         scenario = with_rows(rng, scenario)
     if seed % PUBLISH_EVERY in PUBLISHING_SEEDS and scenario.shards > 1:
         scenario = replace(scenario, publishes=not (scenario.shard_memory or scenario.stops_after))
-    return with_hosts(rng, scenario)
+    scenario = with_hosts(rng, scenario)
+    may_switch = bool(scenario.hosts) and scenario.spec.table.consistency == "bsp"
+    return replace(scenario, switches=may_switch and rng.random() < SWITCHES_RATE)
 
 
 def draw_hosts(rng: Random, members: int) -> str:

@@ -28,7 +28,8 @@ from paramserver.scheduler.state.records import Worker
 MIN_CALIBRATION_INTERVAL = 1.0
 MAX_CALIBRATION_INTERVAL = 60.0
 """The first and the longest interval, in seconds, between two speed measurements of a BSP worker that
-has no microbatches. The interval doubles after each measurement.
+has no microbatches. The interval doubles after each measurement. A spare waits for the longest
+interval in addition.
 """
 
 
@@ -126,6 +127,9 @@ def reassign(run: TableRun, now: float, *, shards_in_doubt: bool = False) -> dic
     timeout = _task_timeout(run)
     reasons = {}
     for worker in workers:
+        has_task = run.step.has_work(worker.id) or worker.assignment is not None
+        if run.workers.is_spare(worker) and not has_task:
+            continue  # nobody waits for its calibration
         elapsed = now - worker.assigned_at if worker.assigned_at is not None else 0.0
         error = worker.transient_error
         if error is None and worker.transferred_at is not None:
@@ -171,13 +175,16 @@ def _next_bsp_task(run: TableRun, worker: Worker, now: float) -> Work | None:
     """
     if run.step.has_work(worker.id):
         return run.step.plan_for(worker, run.workers) if worker.plan_done != worker.plan else None
-    if now < worker.calibrate_at or not run.step.assignments or run.workers.is_disabled(worker):
+    is_spare = run.workers.is_spare(worker)
+    due = worker.calibrate_at + (MAX_CALIBRATION_INTERVAL if is_spare else 0.0)
+    if now < due or not run.step.assignments or run.workers.is_disabled(worker):
         return None
     worker.calibrations += 1
     postpone_calibration(worker, now)  # in case this one fails
     # Not the window's own first step, which may be the short one at the end of an epoch.
     window = run.step.assignments[-1].window
-    return Calibrate(window._replace(start=0, stop=min(window.stride, run.step.examples)))
+    window = window._replace(start=0, stop=min(window.stride, run.step.examples))
+    return Calibrate(window, is_spare)
 
 
 def _task_timeout(run: TableRun) -> float:

@@ -54,6 +54,7 @@ class TableRun(Run):
         needs_scheduling: Whether a task may have become available for an idle worker.
         solver_ended: Whether the solver has converged or used up its passes.
         snapshot_step: BSP step at whose start `snapshot` is to be taken.
+        switch_step: The first BSP step that was assigned after the workers in use last changed.
         follow: The state of a follow run after its first fit.
     """
 
@@ -69,6 +70,7 @@ class TableRun(Run):
     needs_scheduling: bool = False
     solver_ended: bool = False
     snapshot_step: int | None = None
+    switch_step: int = 0
     follow: FollowState | None = None
 
     def __init__(self, spec: TableRunSpec, now: float) -> None:
@@ -179,6 +181,32 @@ class TableRun(Run):
         """Record that the run's state has changed, so that idle workers are offered tasks again."""
         self.revision += 1
         self.needs_scheduling = True
+
+    # Spares
+
+    def set_spares(self, spares: dict[str, str], now: float) -> None:
+        """Replace the run's spares, and divide the steps that no worker has reached anew.
+
+        A new spare finishes the window that it has begun. A returning worker is calibrated like a
+        newcomer, because its old speed may be the very reason why it got no share.
+        """
+        changed = self.workers.spares.keys() ^ spares.keys()
+        super().set_spares(spares, now)
+        for worker in self.workers.active.values():
+            if worker.id.name in changed and not self.workers.is_spare(worker):
+                worker.speed = None
+                worker.planned_speed = None
+                worker.calibrations = 0
+                worker.calibrate_at = now
+        if changed:
+            self.step.redistribute(self.workers)
+            self.switch_step = self.step.horizon
+
+    @property
+    def is_switching(self) -> bool:
+        """True while slices move, a worker awaits its calibration, or steps have outdated shares."""
+        is_calibrating = any(w.speed is None and w.straggling is None for w in self.workers.in_use)
+        return super().is_switching or is_calibrating or self.step.number < self.switch_step
 
     # Training
 
@@ -310,7 +338,8 @@ class TableRun(Run):
             self._end_training(now)
         elif self.in_bsp:
             # A lone worker's speed still holds after a validation, so its next burst need not be short.
-            pace = self.workers.enabled[0] if self.workers.enabled_count == 1 else None
+            in_use = self.workers.in_use
+            pace = in_use[0] if len(in_use) == 1 else None
             self.step.extend(self.stride, self.workers, now, pace)
         self.reschedule()
 
@@ -387,7 +416,8 @@ class TableRun(Run):
         A lone worker gets as many as it trains on between two reports. With sparse tables it gets none,
         because it would have to pull the rows of all of them at once.
         """
-        speed = self.workers.enabled[0].speed if self.workers.enabled_count == 1 else None
+        in_use = self.workers.in_use
+        speed = in_use[0].speed if len(in_use) == 1 else None
         if speed is None or not speed.example or self.spec.table.rows:
             return 0
         return int(min(report_interval(1) / speed.example, examples))

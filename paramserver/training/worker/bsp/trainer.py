@@ -16,10 +16,10 @@ import numpy as np
 
 from paramserver.base import MIN_RETRY_DELAY, cancel_and_wait, precise_clock
 from paramserver.client import Overlapped, PartialSum
-from paramserver.config import Window
+from paramserver.config import ITEMSIZE, Window
 from paramserver.errors import NonFinite, StepNotOpen
 from paramserver.scheduler.messages import Calibrate, StepPlan, StepProgress
-from paramserver.shard import Shard
+from paramserver.shard import Shard, SliceCodec
 from paramserver.training.worker.bsp.burst import Bursts
 from paramserver.training.worker.bsp.gradients import (
     GradientNotFinite,
@@ -27,6 +27,7 @@ from paramserver.training.worker.bsp.gradients import (
     StepGradients,
 )
 from paramserver.training.worker.bsp.machine import Share, StepEvent, StepMachine
+from paramserver.training.worker.prefetch import NO_WEIGHTS
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import MAX_SAMPLES, SpeedMeter
 from paramserver.training.worker.trainer import Trainer
@@ -54,7 +55,7 @@ class BspTrainer(Trainer):
 
     def __post_init__(self) -> None:
         self._now = precise_clock()
-        self._meter = SpeedMeter()
+        self._meter = SpeedMeter(self._payload())
         self._machine = StepMachine(uses_solver=self.spec.uses_solver)
         self._gradients = StepGradients(self, self._machine, self._meter)
         self._bursts = Bursts(self, self._machine, self._meter, self.shard)
@@ -103,14 +104,17 @@ class BspTrainer(Trainer):
         """Measure this worker's speed on a microbatch whose result is discarded."""
         await self.thread.use_data(work.window.data)
         self._meter.reset()
+        if not work.is_spare:
+            self._record_updates(work.window.step)
         started, has_trained = self._now(), self._gradients.has_trained
         # A step that overlaps hides its push, so it waits for only one of its two transfers.
         arrays = 2 if self.table.crosses_hosts and self.thread.overlaps else 1
         limit = MAX_RECALIBRATION_SECONDS if has_trained else MAX_CALIBRATION_SECONDS
         for done in range(1, MAX_SAMPLES + 1):
-            pulling = self._now()
-            await self.prefetcher.pull_latest(exact=False)
-            self._meter.record_transfer((self._now() - pulling) / arrays, self._now())
+            if not work.is_spare or self.prefetcher.iteration == NO_WEIGHTS:
+                pulling = self._now()
+                await self.prefetcher.pull_latest(exact=False)
+                self._meter.record_transfer((self._now() - pulling) / arrays, self._now())
             await self._gradients.measure(work.window)
             next_end = (self._now() - started) * (done + 1) / done
             if self._meter.is_warm or next_end > limit:
@@ -121,9 +125,21 @@ class BspTrainer(Trainer):
 
     # Reports
 
+    def _payload(self) -> int:
+        """Return the bytes of the dense weights, or of their gradient, in transit."""
+        table = self.spec.table
+        if table.compression is None:
+            return table.size * ITEMSIZE
+        return sum(SliceCodec(table).sizes)
+
+    def _record_updates(self, step: int) -> None:
+        if self.shard is not None:
+            self._meter.record_updates(step, self.shard.busy_seconds, self._now())
+
     def _record_progress(self, revision: int | None, *, remaining: float | None = None) -> None:
         pending, machine = self.reporter.pending, self._machine
         pending.progress = StepProgress(machine.step, machine.committed, revision, remaining)
+        self._record_updates(machine.step)
         pending.speed = self._meter.pop_speed() or pending.speed
 
     async def _report_periodically(self) -> None:
