@@ -127,8 +127,7 @@ def reassign(run: TableRun, now: float, *, shards_in_doubt: bool = False) -> dic
     timeout = _task_timeout(run)
     reasons = {}
     for worker in workers:
-        has_task = run.step.has_work(worker.id) or worker.assignment is not None
-        if run.workers.is_spare(worker) and not has_task:
+        if run.workers.is_spare(worker) and not _has_task(run, worker):
             continue  # nobody waits for its calibration
         elapsed = now - worker.assigned_at if worker.assigned_at is not None else 0.0
         error = worker.transient_error
@@ -145,6 +144,13 @@ def reassign(run: TableRun, now: float, *, shards_in_doubt: bool = False) -> dic
     return reasons
 
 
+def _has_task(run: TableRun, worker: Worker) -> bool:
+    """Return True if the run expects a result from a worker."""
+    if run.phase is Phase.INITIALIZE:
+        return run.initializer == worker.id
+    return run.step.has_work(worker.id) or worker.assignment is not None
+
+
 def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
     workers = run.workers
     if run.phase is Phase.TRAIN:
@@ -156,7 +162,11 @@ def _next_task(run: TableRun, worker: Worker, now: float) -> Work | None:
         return run.ranges.task_for(worker, run.stride, count, run.statistics, stopping=stopping)
     if run.finished:
         return Finished(run.status, run.error)
-    if run.phase in (Phase.SOLVE, Phase.WAIT) or not workers.is_eligible(worker):
+    if run.phase in (Phase.SOLVE, Phase.WAIT):
+        return None
+    # A new spare must be able to retry the task that it still has, which no other worker would get.
+    is_finishing = workers.is_spare(worker) and worker.straggling is None and _has_task(run, worker)
+    if not workers.is_eligible(worker) and not is_finishing:
         return None
     if run.phase is not Phase.INITIALIZE:
         return run.evaluations.task_for(worker, run.final_step, run.ranges, run.step.data)
