@@ -1,4 +1,4 @@
-"""Recognizes that a script has run out of memory, and keeps the sizes that fit. No I/O.
+"""Recognizes that a script has run out of memory, and keeps the sizes that fit.
 
 An exception in the body of ``for x in batch:`` unwinds the script, and the loop cannot catch it. So the
 loop leaves a note of what it is computing, which the worker's process reads once the script has failed.
@@ -9,11 +9,14 @@ driver repeats all limits in its replies, so they outlive the worker's process u
 from __future__ import annotations
 
 import re
+import resource
+import sys
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from nodes.frameworks.messages import SizeLimit
 from paramserver.errors import ParamserverError
+from paramserver_kernels.operating_system import memory_limit
 
 SAVE_MEMORY = "use a smaller or quantized model, LoRA, an 8-bit optimizer or a larger device"
 """The advice where smaller microbatches would not help."""
@@ -64,6 +67,12 @@ class MemoryLimits:
     def has_run_out(self, steps: range) -> bool:
         """Return True if a worker has run out of memory in one of these steps."""
         return any(limit.step in steps for limit in self.found)
+
+
+def host_memory_use() -> float:
+    """Return the largest fraction of the host's memory that this process has used."""
+    unit = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / memory_limit()
 
 
 def find_memory_error(outermost: BaseException | None) -> BaseException | None:

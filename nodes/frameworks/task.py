@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from nodes.frameworks.description import Description
 from nodes.frameworks.settings import ScriptConfig, script_fingerprint
 from nodes.frameworks.state import export_model
-from paramserver.base import pluralize, run_loop
+from paramserver.base import run_loop
 from paramserver.checkpoint import STATE_FILE
 from paramserver.checkpoint import export_model as export_table
 from paramserver.config import MIN_SLICE_BYTES, ScriptRunSpec, TableSpec, parse_table_spec
@@ -86,7 +86,7 @@ class ScriptTask:
             name=name,
             seed=settings.seed,
             table=self._table(microbatches),
-            elastic_microbatches=not (fixed or script.uses_batch_statistics),
+            elastic_microbatches=not fixed,
             microbatches=microbatches,
             compression=settings.train.build_compression(),
             uses_diloco=settings.mode == "diloco",
@@ -118,22 +118,6 @@ class ScriptTask:
             "row_slices": script.row_slices,
         }
         return parse_table_spec("model", table)
-
-    def explain_worker_limit(self, workers: int) -> str | None:
-        """Return a note that workers beyond the first ``workers`` would be idle, or None.
-
-        A model with batch statistics keeps the number of microbatches with which its run started. The
-        note is not needed if the user chose that number.
-        """
-        script = self.description
-        chosen = script.microbatches or self.settings.train.microbatches or self.resumed
-        if chosen or not script.uses_batch_statistics:
-            return None
-        count = pluralize(workers, "microbatch", "microbatches")
-        return (
-            f"BatchNorm keeps each step at {count}, so an added worker is only a "
-            "spare: to use up to N workers, start with --microbatches N"
-        )
 
     def export_model(self, state: Path, path: Path) -> None:
         """Write the model file of a saved state; see `ReplicaTask.export_model`."""

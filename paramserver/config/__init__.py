@@ -156,6 +156,7 @@ if TYPE_CHECKING:
         slice_offsets,
     )
     from paramserver.config.spec.run import (
+        BATCH_NORM_EXAMPLES,
         MAX_ATTEMPTS,
         MAX_EPOCHS,
         MAX_EXAMPLES,

@@ -436,6 +436,7 @@ class ScriptRecord(NamedTuple):
     Its `kind` is "step" for a finished step, "epoch" for the end of `epoch`, "validation" for logged
     metrics, or "saved" for a checkpoint, for which the scheduler must capture its own state.
     `omitted` has the first names, quoted, of the metrics that exceed `METRIC_LIMIT`.
+    A step can have up to `max_microbatches`, or one for each example if that is 0.
     """
 
     kind: Literal["step", "epoch", "validation", "saved"]
@@ -445,6 +446,7 @@ class ScriptRecord(NamedTuple):
     metrics: Annotated[dict[MetricName, float], Field(max_length=METRIC_LIMIT.metrics)] = {}  # noqa: RUF012
     learning_rate: RateValue | None = None
     omitted: Annotated[list[MetricName], Field(max_length=MAX_NAMED_METRICS)] = []  # noqa: RUF012
+    max_microbatches: Increment = 0
 
     def with_metrics(self, metrics: Mapping[str, float]) -> ScriptRecord:
         """Return a copy with as many of ``metrics`` as fit, in their order but with the loss first."""

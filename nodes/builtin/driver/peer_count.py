@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 
 from nodes.builtin.driver.task import RecipeTask
+from paramserver.config import BATCH_NORM_EXAMPLES
 
 FLOPS_PER_MULTIPLY_ADD = 6
 """A multiply-add is two operations, and the backward pass costs twice as much as the forward pass."""
@@ -55,7 +56,8 @@ def choose_peers(task: RecipeTask, cores: int, gpus: int) -> int:
     else:
         layer_flops = flops / sum(layer.serial_steps for layer in model.layers)
         useful = math.ceil(cores / max(layer_flops / LAYER_FLOPS_PER_CORE, 1))
-    microbatches = train.microbatches or examples // (model.min_batch_rows * train.gradient_chunks)
+    least = BATCH_NORM_EXAMPLES if model.uses_batch_statistics else 1
+    microbatches = train.microbatches or examples // (least * train.gradient_chunks)
     most = max(min(useful, int(flops / cost), microbatches), 1)
     # A step lasts as long as the largest share, so a peer that does not reduce it only adds overhead.
     return math.ceil(microbatches / math.ceil(microbatches / most)) if train.microbatches else most

@@ -335,7 +335,7 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             notes.append(
                 f"the loss is on the standardized target: always predicting the mean gives {loss:.2g}"
             )
-        for note in notes:
+        for note in notes + plan.task.batch_norm_warnings():
             echo(note)
         before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
         tables = len(model.sparse_tables)

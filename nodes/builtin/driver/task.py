@@ -25,6 +25,7 @@ from nodes.run import resume_options
 from paramserver.base import Floats
 from paramserver.checkpoint import Checkpoint
 from paramserver.config import (
+    BATCH_NORM_EXAMPLES,
     MAX_MICROBATCHES,
     MIN_SLICE_BYTES,
     Combine,
@@ -116,6 +117,9 @@ class RecipeTask:
         if solves:
             batch_size = _balanced_batch_size(examples, batch_size)
             workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
+        min_examples = self.min_examples
+        if min_examples > 1:
+            workers = min(workers, max(batch_size // min_examples, 1))
         microbatches = microbatches or train.microbatches or workers
         if recipe.consistency != "bsp":
             microbatches = 1
@@ -153,7 +157,8 @@ class RecipeTask:
             table=parse_table_spec("model", table),
             staleness=recipe.staleness,
             batch_size=batch_size,
-            elastic_microbatches=train.microbatches is None and self._is_split_invariant,
+            min_examples=min_examples,
+            elastic_microbatches=train.microbatches is None and self._may_change_microbatches,
             local_steps=train.local_steps if not solves else 1,
             local_optimizer=local,
             diloco=diloco,
@@ -174,14 +179,35 @@ class RecipeTask:
         )
 
     @property
-    def _is_split_invariant(self) -> bool:
-        """True if the number of microbatches changes a BSP step's result only by rounding."""
+    def min_examples(self) -> int:
+        """See `TableRunSpec.min_examples`."""
+        train = self.recipe.train
+        if train.microbatches or not self.model.uses_batch_statistics:
+            return 1
+        return BATCH_NORM_EXAMPLES * train.gradient_chunks
+
+    def batch_norm_warnings(self) -> list[str]:
+        """Return a warning if the user's settings leave batch normalization too few examples."""
+        train = self.recipe.train
+        parts = (train.microbatches or 1) * train.gradient_chunks
+        examples = train.batch_size // parts
+        if not self.model.uses_batch_statistics or parts == 1 or examples >= BATCH_NORM_EXAMPLES:
+            return []
+        return [
+            f"warning: batch_norm sees only {examples} examples at a time, and fewer than "
+            f"{BATCH_NORM_EXAMPLES} can cost accuracy: raise train.batch_size, or lower "
+            "train.microbatches or train.gradient_chunks"
+        ]
+
+    @property
+    def _may_change_microbatches(self) -> bool:
+        """True if the number of microbatches affects only rounding and batch statistics."""
         recipe = self.recipe
-        return (
-            (recipe.consistency, recipe.mode, recipe.train.solver) == ("bsp", "gradient", None)
-            and not self.model.uses_batch_statistics
-            and not any(stage.chains for stage in self.pretraining.stages)
-        )
+        return (recipe.consistency, recipe.mode, recipe.train.solver) == (
+            "bsp",
+            "gradient",
+            None,
+        ) and not any(stage.chains for stage in self.pretraining.stages)
 
     def _check_microbatches(self, microbatches: int) -> None:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""

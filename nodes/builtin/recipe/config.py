@@ -122,10 +122,10 @@ class TrainConfig(RunTrainConfig, Hyperparameters):
         batch_size: In BSP, the global minibatch of one step; in SSP and ASP, one worker's
             minibatch. With a `solver` it defaults to the whole training set, up to 2^20 examples.
         microbatches: The number of microbatches that each BSP step is split into. Defaults to one
-            per worker, or four per worker with a `solver`. The default adapts to workers that join
-            or differ in speed, unless that would change the mathematics: with batch normalization,
-            local steps, persistent chains or a `solver`. Set it to get bit-identical results for any
-            number of workers.
+            per worker, or four per worker with a `solver`. The default adapts to workers that come,
+            go or differ in speed, except with local steps, persistent chains or a `solver`. With batch
+            normalization, it leaves each microbatch 16 examples. Set it to get bit-identical results
+            for any number of workers, and after failures.
         epochs: The number of passes over the training data. With a `solver` it defaults to 500.
         local_steps: In the modes `"delta"`, `"average"` and `"downpour"`, the number of minibatches
             between pushes. With a `solver`, the maximum number of passes over each of several

@@ -114,6 +114,7 @@ class RecipeBackend:
             seed=spec.seed,
             max_batch=min(-(-microbatch // spec.local_steps), spec.examples),
             gradient_chunks=train.gradient_chunks,
+            splits_to_fit=spec.elastic_microbatches,
             clip=None
             if spec.table.optimizer.clips
             else GradientClip(train.clip_value, train.clip_norm),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
@@ -26,10 +27,13 @@ from nodes.builtin.worker.learner import Learner, Minibatch
 from nodes.builtin.worker.options import BatchPosition, GradientClip, LocalTraining
 from nodes.builtin.worker.read_ahead import ReadAhead
 from paramserver.base import Floats, Span
+from paramserver.config import BATCH_NORM_EXAMPLES
 from paramserver.scheduler import Split
 from paramserver.training import FULL_BATCH, LocalSteps, MicrobatchInfo, RowGradient, StepResult
 from paramserver_kernels.codec import CodecRunner
 from paramserver_kernels.engine.interface import Engine
+
+log = logging.getLogger(__name__)
 
 EVAL_BATCH_SIZE = 1024
 MAX_STAGED_BYTES = 16 << 20
@@ -53,6 +57,7 @@ class ModelCompute:
         seed: The run's seed, which keys shuffling and dropout.
         max_batch: Examples in the largest expected microbatch.
         gradient_chunks: Split each microbatch into this many passes, to save device memory.
+        splits_to_fit: True if a larger microbatch than the device has room for may take more passes.
         clip: Gradient clipping.
         local: Settings for local steps, if the run takes them.
         pretraining: The layer-wise pretraining schedule.
@@ -73,6 +78,7 @@ class ModelCompute:
         seed: int,
         max_batch: int,
         gradient_chunks: int = 1,
+        splits_to_fit: bool = False,
         clip: GradientClip | None = None,
         local: LocalTraining | None = None,
         pretraining: Pretraining | None = None,
@@ -92,10 +98,13 @@ class ModelCompute:
         held = held if fetch_files is None else EVAL_BATCH_SIZE
         self._fetch_files, self._test = fetch_files, dataset.test
         self._gradient_chunks = gradient_chunks
+        self._splits_to_fit = splits_to_fit
+        self._is_full = False
         self._partial: Floats | None = None
         self._rows = max(
             -(-max_batch // gradient_chunks), model.max_batch_rows(min(EVAL_BATCH_SIZE, held))
         )
+        self._pass_rows = self._rows
         self._learner = Learner(
             engine,
             model,
@@ -159,12 +168,27 @@ class ModelCompute:
         """
         if info.transfers is None:
             return self._sum_passes(weights, epoch, start, stop, out, info)
-        if stop <= start or self._gradient_chunks > 1:  # only a single pass can overlap
+        if stop <= start or self._passes(stop - start) > 1:  # only a single pass can overlap
             if weights is not None:
                 info.transfers.wait_for_weights(0, len(weights))
             info = info._replace(transfers=None)
         with np.errstate(all="ignore"):  # an abandoned microbatch has arbitrary weights
             return self._sum_passes(weights, epoch, start, stop, out, info)
+
+    def _passes(self, examples: int) -> int:
+        """Return the number of passes for a microbatch, which gets larger when workers are lost."""
+        rows = -(-examples // self._gradient_chunks)
+        if rows <= self._pass_rows or not self._splits_to_fit:
+            return self._gradient_chunks
+        if not self._is_full and self._learner.try_reserve(rows):
+            self._pass_rows = rows
+            return self._gradient_chunks
+        passes = -(-examples // self._pass_rows)
+        is_small = self._model.uses_batch_statistics and examples < passes * BATCH_NORM_EXAMPLES
+        if is_small and not self._is_full:
+            log.warning("for lack of memory, batch_norm sees only %d examples", examples // passes)
+        self._is_full = True
+        return passes
 
     def _sum_passes(
         self,
@@ -175,15 +199,16 @@ class ModelCompute:
         out: Floats,
         info: MicrobatchInfo,
     ) -> StepResult:
-        """Compute the result of `gradient` in up to ``gradient_chunks`` passes."""
+        """Compute the result of `gradient` in one or more passes."""
         accumulation = Accumulation.of(info)
         if stop <= start:
             return self._empty_result(weights, out, accumulation)
         self._prepare("train", epoch, start, stop)
-        if self._gradient_chunks == 1:
+        passes = self._passes(stop - start)
+        if passes == 1:
             return self._gradient(weights, epoch, Span(start, stop), out, info, accumulation)
         # A short minibatch takes fewer passes: batch normalization cannot use a single example.
-        passes = min(self._gradient_chunks, (stop - start) // self._model.min_batch_rows)
+        passes = min(passes, (stop - start) // self._model.min_batch_rows)
         first, *others = Span(start, stop).split(max(passes, 1))
         on_host = not self._learner.spare_vectors
         plan = iter(accumulation.split(1 if on_host else 1 + len(others)))

@@ -40,6 +40,7 @@ from paramserver.training import RowGradient, StepResult, Transfers
 from paramserver_kernels.engine.arrays import Array, StagingArray
 from paramserver_kernels.engine.interface import Engine, Replay
 from paramserver_kernels.engine.magnitude import euclidean_norm, is_finite
+from paramserver_kernels.errors import DeviceOutOfMemory
 from paramserver_kernels.ops import reductions, vectors
 from paramserver_kernels.ops.random import rng_state
 
@@ -113,7 +114,9 @@ class Learner:
             and self._clip == GradientClip()
             and not (model.sparse_tables or model.extras or (pretraining and pretraining.stages))
         )
+        free = engine.free_memory()
         self._allocate(max_batch)
+        self._row_bytes = (free - engine.free_memory()) / max_batch
         steps = 1
         if local is not None:
             steps = local.local_steps
@@ -135,6 +138,23 @@ class Learner:
         """Drop all references to host arrays passed to earlier calls."""
         self._replays.clear()
         self._host.release_buffers()
+
+    def try_reserve(self, rows: int) -> bool:
+        """Make room for a minibatch of ``rows`` examples; return False if the device has too little.
+
+        A GPU reports a lack of memory only when a buffer is used, so a wide margin stays free.
+        """
+        before = self._max_batch
+        if rows <= before:
+            return True
+        if rows * self._row_bytes > self._engine.free_memory() // 2:
+            return False
+        try:
+            self._reserve(rows)
+        except DeviceOutOfMemory:
+            self._allocate(before)
+            return False
+        return True
 
     def input_buffer(self, rows: int) -> Floats:
         """Return a float32 [rows, inputs] array to fill and pass to the next `gradient` or `evaluate`.

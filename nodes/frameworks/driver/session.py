@@ -353,8 +353,6 @@ class ScriptSession(Session[ScriptPlan]):
             done = pluralize(checkpoint.run["steps"], "step")
             echo(f"resuming from {checkpoint.directory}, after {done}")
         echo(f"add a worker {self._invitation(peer)}")
-        if (limit := task.explain_worker_limit(workers)) is not None:
-            echo(limit)
         return plan
 
     def _resume_options(self) -> tuple[str, ...]:

@@ -157,6 +157,14 @@ class JaxBackend(Backend):
                 "joining worker needs: pass it to prepare(), or keep it in run.state"
             )
 
+    def memory_use(self) -> float:
+        """See `Backend.memory_use`."""
+        if jax.default_backend() == "cpu":
+            return super().memory_use()
+        stats = jax.local_devices()[0].memory_stats() or {}
+        limit = stats.get("bytes_limit") or 1
+        return float(stats.get("peak_bytes_in_use", limit) / limit)
+
     def gradients(self, step: int, *, stays_on_device: bool) -> JaxGradients:
         """Begin to collect the gradients of a loop over microbatches."""
         self.collecting = JaxGradients(

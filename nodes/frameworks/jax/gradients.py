@@ -131,6 +131,7 @@ class JaxGradients:
         variables that it has changed.
         """
         changed = self._changes.take()
+        microbatch.normalizes = bool(self._aux) or any(map(self._changes.is_statistic, changed))
         for index in range(len(self.sizes)):
             sums.add(index, self._take(index) if self._fresh else None)
         for collective, index, array in self._copying:

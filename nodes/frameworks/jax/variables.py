@@ -98,6 +98,10 @@ class Changes:
         leaves = named_leaves(self._state).items()
         return dict({id(v) if is_variable(v) else k: (k, v) for k, v in leaves}.values())
 
+    def is_statistic(self, name: str) -> bool:
+        """Return True if a leaf is the running mean or variance of an NNX layer."""
+        return name.endswith((".mean", ".var")) and is_kind(self._leaves[name], "BatchStat")
+
     def seed(self, microbatch: Microbatch) -> None:
         """Give the random streams the keys of a microbatch."""
         names = [name for name, leaf in self._leaves.items() if is_kind(leaf, "RngKey")]
@@ -153,7 +157,7 @@ class Changes:
             is_additive = role in ("total", "count") if is_metric else is_counter
             if len(values) == 1:
                 new = values[0]
-            elif is_kind(variable, "BatchStat") and role in ("mean", "var"):
+            elif self.is_statistic(name):
                 new = mean_of(values, examples)
             elif is_additive:
                 start, *ends = jax.device_get([old, *values])

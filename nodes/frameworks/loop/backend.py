@@ -12,6 +12,7 @@ from nodes.frameworks.data import BatchSource, Predict, open_source
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.memory import host_memory_use
 from nodes.frameworks.state import Framework, Generators, is_generator
 
 TensorRole = Literal["trained", "averaged", "buffer"]
@@ -100,6 +101,10 @@ class Backend(ABC):
             step: The index of the current step.
             stays_on_device: True if no other worker needs the gradients.
         """
+
+    def memory_use(self) -> float:
+        """Return the largest fraction of its device's memory that the script has used; 1 if unknown."""
+        return host_memory_use()
 
     def end_step(self) -> None:  # noqa: B027 (overriding it is optional)
         """Release what was kept for the step that has ended."""

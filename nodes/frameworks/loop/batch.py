@@ -61,6 +61,7 @@ class _Record(NamedTuple):
     calls: int
     is_invalid: bool
     needs_repeats: bool
+    normalizes: bool
     tree: Any
     output: bytes
 
@@ -154,6 +155,17 @@ class Batch:
         history = context.phase.loops.setdefault(place, LoopHistory())
         checks = LoopChecks(self._body, place, history)
         yield from checks.run_if_due()
+        while not (yield from self._try_loop(place, count, history, checks)):
+            pass
+
+    def _try_loop(
+        self, place: str, count: Count | None, history: LoopHistory, checks: LoopChecks
+    ) -> Generator[Any, None, bool]:
+        """Execute the loop after its checks; return False if it needs larger microbatches.
+
+        That happens when a script turns batch statistics on, and leaves no trace in the model.
+        """
+        context = self._context
         self._spans = context.splitter.spans(self.sizes)
         if count is not None:  # only now, because the checks may change the parts and the workers
             self.counts = self._add_up(count)
@@ -175,6 +187,10 @@ class Batch:
                     yield from self._body.repeat(self._to_repeat.pop(0))
                 gradients = context.new_gradients()
                 total, records = yield from self._reduce(place, history, parts, own, gradients)
+            normalizes = any(record.normalizes for record in records)
+            context.splitter.note_statistics(are_used=normalizes)
+            if normalizes and context.splitter.spans(self.sizes) != self._spans:
+                return False
             counted = [record for record in records if record.calls] or records
             weight = sum(record.weight for record in counted)
             unit = 0.0 if any(record.is_sum for record in records) else self.size * history.unit
@@ -201,7 +217,7 @@ class Batch:
             weights[name] = weights.get(name, 0.0) + terms
         # In DiLoCo, this worker's examples stand for those of the whole step.
         step_weights = {name: whole * terms for name, terms in weights.items()}
-        context.end_microbatches(self.size, self._metrics, step_weights)
+        context.end_microbatches(self.sizes, self._metrics, step_weights)
         if rounds:
             self._metrics = rounds.end_microbatches(
                 place,
@@ -214,6 +230,7 @@ class Batch:
         else:
             for name, _ in logged:
                 self._metrics.setdefault(name, math.nan)  # all its weights were zero
+        return True
 
     def _needs_repeats(self, records: Sequence[_Record]) -> bool:
         """Return True if the step must be computed again, after the probes of `Body.repeat`.
@@ -423,6 +440,7 @@ def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
         done.calls,
         is_invalid,
         done.needs_repeats,
+        done.normalizes,
         tree,
         output,
     )

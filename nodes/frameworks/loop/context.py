@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from nodes.frameworks.group import StepSummary
@@ -133,17 +133,23 @@ class StepContext:
         self.outputs = self._placements.setdefault(place, Placement(self.script.framework))
 
     def end_microbatches(
-        self, size: int, means: Mapping[str, float], weights: Mapping[str, float]
+        self, sizes: Sequence[int], means: Mapping[str, float], weights: Mapping[str, float]
     ) -> None:
-        """End a loop over ``size`` examples, and record its loss and metrics with their ``weights``."""
+        """End a loop over batches of ``sizes``, and record its metrics with their ``weights``."""
         script = self.script
         self.in_microbatches = False
         self.passes += 1
         if self._summary is None:
             self.logged.pop()  # `report` has passed these on as a validation
             self._summary = StepSummary(
-                script.progress.steps, size, {}, self.backend.learning_rate()
+                script.progress.steps,
+                sum(sizes),
+                {},
+                self.backend.learning_rate(),
+                max_microbatches=self.splitter.max_parts(sizes),
             )
+        for topic, message in self.splitter.advice(sizes).items():
+            self.warn_once(topic, message)
         self.logged.add_pass(self.passes, means, weights)
         if not math.isfinite(means["loss"]):
             self.check_finite()

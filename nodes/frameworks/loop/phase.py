@@ -50,6 +50,8 @@ class PhaseState:
         loops: The history of each loop over microbatches, by its place in the script.
         whole_batches: True if a failed split check has made each batch one microbatch.
         microbatches: The number at which a split check has fixed the microbatches, if it has.
+        statistics_until: The step before which the model counts as using batch statistics, or None
+            until a loop over microbatches has shown whether it does.
         marked_step: While this worker catches up, the step that the others had at its current
             position; see `Script.mark`. It is not saved.
     """
@@ -60,6 +62,7 @@ class PhaseState:
     loops: dict[str, LoopHistory] = field(default_factory=dict)
     whole_batches: bool = False
     microbatches: int | None = None
+    statistics_until: int | None = None
     marked_step: int | None = None
 
     def derive_seed(self, *keys: object) -> int:
@@ -75,6 +78,7 @@ class PhaseState:
             "loops": {place: asdict(history) for place, history in self.loops.items()},
             "whole_batches": self.whole_batches,
             "microbatches": self.microbatches,
+            "statistics_until": self.statistics_until,
         }
 
     @staticmethod
@@ -87,4 +91,5 @@ class PhaseState:
             loops={place: LoopHistory(**history) for place, history in saved["loops"].items()},
             whole_batches=saved["whole_batches"],
             microbatches=saved["microbatches"],
+            statistics_until=saved["statistics_until"],
         )

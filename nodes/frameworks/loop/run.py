@@ -129,7 +129,7 @@ class Run:
         splitter = StepSplitter(
             script,
             phase,
-            backend.description,
+            backend,
             max_microbatch_size,
             splits_batches=options.splits_batches,
         )

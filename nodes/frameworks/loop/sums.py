@@ -159,6 +159,7 @@ class Microbatch:
         loss_scale: The factor that loss scaling has put on a probe's gradient.
         rounding: See `Measurement.rounding`.
         has_batch_statistics: See `Measurement.has_batch_statistics`.
+        normalizes: True if a layer that normalizes with batch statistics was in training mode.
         error: See `Measurement.error`.
     """
 
@@ -187,6 +188,7 @@ class Microbatch:
     loss_scale: float = 1.0
     rounding: float = 0.0
     has_batch_statistics: bool = False
+    normalizes: bool = False
     error: str = ""
 
     def record_loss(self, loss: Any, weight: Any, reduction: str) -> Any:

@@ -45,7 +45,7 @@ from paramserver.base import StoredFormat
 from paramserver.checkpoint import TensorFile, TensorInfo, stream_safetensors
 from paramserver.errors import BadCheckpoint, UserError
 
-FORMAT = StoredFormat("paramserver-script-state", version=5, oldest=5)
+FORMAT = StoredFormat("paramserver-script-state", version=6, oldest=6)
 MAX_LIGHT_BYTES = 4 << 20
 """The most bytes of a model, an optimizer or a variable of each step that a light file includes."""
 MAX_TREE_BYTES = 4 << 30

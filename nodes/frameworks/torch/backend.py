@@ -263,6 +263,21 @@ class TorchBackend(Backend):
         )
         return self._collecting
 
+    def memory_use(self) -> float:
+        """See `Backend.memory_use`."""
+        device = self._device()
+        if device.type == "cpu":
+            return super().memory_use()
+        if device.type == "mps":
+            return float(torch.mps.driver_allocated_memory() / torch.mps.recommended_max_memory())
+        try:
+            module = torch.get_device_module(device)
+            free, _ = module.mem_get_info(device)
+            available = free + module.memory_reserved(device)
+            return float(module.max_memory_reserved(device) / available)
+        except (AttributeError, RuntimeError):  # not every kind of device tells
+            return 1.0
+
     def tensors(self) -> ModelTensors:
         """Return the parameters and buffers that DiLoCo synchronizes."""
         self._buffers.warn_of_partial_counts(

@@ -45,6 +45,7 @@ class Buffers:
         self._modules: dict[str, Any] = {}
         self._registered = 0  # the number of their buffers at the last search
         self._norms: list[Any] = []
+        self._batch_norms: list[Any] = []
         self._others: dict[str, BufferWatch] = {}
         self._watches: dict[tuple[Any, str], BufferWatch] = {}  # the same, by module and name
         self._training: list[Any] = []
@@ -56,6 +57,7 @@ class Buffers:
         self._norms = [
             m for m in modules.values() if internals.is_normalization(m) and m.track_running_stats
         ]
+        self._batch_norms = [one for one in modules.values() if internals.is_batch_norm(one)]
         self._modules = modules
         self._watches = {key: watch for key, watch in self._watches.items() if not watch.is_late}
         self._watch_all(is_late=False)
@@ -133,6 +135,9 @@ class Buffers:
         """
         statistics = self._gather()
         self._scatter(self._before)
+        microbatch.normalizes = any(m.training or m.running_mean is None for m in self._batch_norms)
+        if statistics and not microbatch.normalizes:  # the body may have ended with `model.eval()`
+            microbatch.normalizes = not torch.equal(statistics[-1], self._before[-1])
         written = set(self._changed())
         changed = {}
         added = {}

@@ -73,6 +73,11 @@ class WorkerScope(NamedTuple):
         return self.task == task and self.run in (None, run)
 
 
+BATCH_NORM_EXAMPLES = 16
+"""By default, a model with batch statistics has at least this many examples in a microbatch.
+
+Fewer cost accuracy; docs/concepts/spares.md has the measurements.
+"""
 MAX_WEIGHT = 1e30
 """The largest weight, such as a number of tokens, that a microbatch may have in a weighted mean."""
 METRIC_MODES = {"loss": "min", "accuracy": "max"}
@@ -156,8 +161,7 @@ class RunSpec(FrozenModel):
         seed: Seeds the initial weights, the shuffling and all other random numbers.
         table: The table that the shards hold for the run, if it has one.
         elastic_microbatches: True if a BSP step may get another number of microbatches than the run
-            started with, when workers join or differ in speed. Only for models whose gradient does
-            not depend on the split.
+            started with, when workers come, go or differ in speed.
         workers: The number of workers that could compute for the run when it was submitted.
         min_workers: The number of workers required to start.
         min_in_use: The fewest workers that the run keeps in use instead of setting them aside.
@@ -243,6 +247,7 @@ class TableRunSpec(RunSpec):
         table: The table that holds the weights.
         staleness: In SSP, the number of steps that a worker may be ahead of the slowest worker.
         batch_size: Examples per global minibatch in BSP, and per worker minibatch in SSP and ASP.
+        min_examples: The fewest examples in a BSP microbatch, unless the whole step has fewer.
         local_steps: The number of minibatches that one step or push covers.
         local_optimizer: The optimizer that workers apply between pushes; None if they push gradients.
         pull_every: If set (ASP only), workers push the sum of ``local_steps`` gradients and pull only
@@ -270,6 +275,7 @@ class TableRunSpec(RunSpec):
     table: TableSpec
     staleness: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 4
     batch_size: Count = 128
+    min_examples: Count = 1
     local_steps: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] = 1
     local_optimizer: Optimizer | None = None
     pull_every: Annotated[int, Field(gt=0, le=MAX_LOCAL_STEPS)] | None = None

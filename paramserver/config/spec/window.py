@@ -19,6 +19,7 @@ class Window(NamedTuple):
         microbatches: Microbatches per step.
         learning_rate: The rate that an operator has set, or None to follow the schedule.
         data: In a follow run, the fingerprint of the epoch's file. None means the run's own data.
+        min_examples: See `TableRunSpec.min_examples`.
     """
 
     step: int
@@ -29,6 +30,7 @@ class Window(NamedTuple):
     microbatches: int
     learning_rate: float | None = None
     data: str | None = None
+    min_examples: int = 1
 
     @property
     def end(self) -> int:
@@ -41,7 +43,17 @@ class Window(NamedTuple):
         return Span(start, min(start + self.stride, self.stop))
 
     def microbatch(self, step: int, index: int) -> Span:
-        """Return the positions of one microbatch of ``step``; sizes differ by at most 1."""
-        minibatch, count = self.minibatch(step), self.microbatches
-        start, size = minibatch.start, len(minibatch)
+        """Return the positions of one microbatch of ``step``.
+
+        Their sizes differ by at most 1, except that the last ones are empty if the others would
+        otherwise have fewer than `min_examples`.
+        """
+        minibatch = self.minibatch(step)
+        start = minibatch.start
+        size = len(minibatch)
+        count = self.microbatches
+        if self.min_examples > 1:
+            count = min(count, max(size // self.min_examples, 1))
+            if index >= count:
+                return Span(minibatch.stop, minibatch.stop)
         return Span(start + size * index // count, start + size * (index + 1) // count)

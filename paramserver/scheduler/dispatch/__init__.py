@@ -5,6 +5,7 @@ These modules do no I/O. They do not decide which phase a run is in or which wor
 
     step          BSP: assigns windows of steps, and closes committed steps; start reading here
     balancing     BSP: divides a step's microbatches among workers by their speed
+    microbatches  BSP: lets the number of microbatches follow the workers
     ranges        SSP, ASP and DiLoCo: assigns ranges of an epoch's examples
     staleness     SSP: holds back the workers that are too far ahead
     evaluation    divides a validation or test pass into ranges

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from paramserver.base import PeerId
+from paramserver.base import PeerId, pluralize
+from paramserver.config import MAX_TABLE_MICROBATCHES
 from paramserver.scheduler.advice import microbatches_option
 from paramserver.scheduler.dispatch.balancing import planned_shares
+from paramserver.scheduler.dispatch.microbatches import fit_microbatches
 from paramserver.scheduler.dispatch.previews import Previews
 from paramserver.scheduler.messages import Place, Readiness, ReplicaPlan, ReplicaProgress
 from paramserver.scheduler.state.records import Worker
@@ -60,6 +62,7 @@ class Replicas:
         main_left_at: See `ReplicaPlan`.
         out_of_memory_at: See `ReplicaPlan`.
         examples: The most examples that a step has had; 0 until the first step.
+        max_microbatches: The most microbatches into which the script would divide such a step.
         disabled: The names of the workers that were disabled when the plan was made.
         lost: True if the attempt has failed in a way that the next attempt repairs.
     """
@@ -78,6 +81,7 @@ class Replicas:
     main_left_at: int | None = None
     out_of_memory_at: int | None = None
     examples: int = 0
+    max_microbatches: int = MAX_TABLE_MICROBATCHES
     disabled: list[str] = field(default_factory=list)
     lost: bool = False
 
@@ -247,12 +251,26 @@ class Replicas:
         draft = self._assign_roles(members, main, waits_for_main=waits_for_main)
         if draft == self.plan and self.disabled == sorted(workers.disabled):
             return False
-        self.disabled, count = sorted(workers.disabled), self.plan.microbatches
-        if workers.spec.elastic_microbatches:
-            usable = len(_usable(members, workers))
-            count = max(count, min(usable, self.examples or usable))
-        self.publish(draft, count, workers, now)
+        self.disabled = sorted(workers.disabled)
+        self.publish(draft, self.fitting_microbatches(members, workers, now), workers, now)
         return True
+
+    def fitting_microbatches(self, members: list[PeerId], workers: Workers, now: float) -> int:
+        """Return the number of microbatches for a plan with ``members``; see `fit_microbatches`."""
+        assert self.plan is not None
+        count = self.plan.microbatches
+        usable = _usable(members, workers)
+        examples = self.examples or count
+        return fit_microbatches(workers, usable, count, self.max_microbatches, examples, now)
+
+    def record_step(self, examples: int, max_microbatches: int) -> None:
+        """Note the size of a step. A short one, such as an epoch's last, lowers no limit."""
+        if not examples:
+            return
+        limit = min(max_microbatches or examples, MAX_TABLE_MICROBATCHES)
+        if examples >= self.examples or limit > self.max_microbatches:
+            self.max_microbatches = limit
+        self.examples = max(self.examples, examples)
 
     def usable(self, workers: Workers) -> list[Worker]:
         """Return the workers among which a step's microbatches are divided, in the plan's order."""
@@ -266,8 +284,8 @@ class Replicas:
         assert self.plan is not None
         if count != self.plan.microbatches:
             message = (
-                f"a step now has {count} microbatches; set {microbatches_option()} for "
-                "bit-identical results"
+                f"a step now has {pluralize(count, 'microbatch', 'microbatches')}, which changes the "
+                f"rounding; set {microbatches_option()} for bit-identical results"
             )
             workers.journal.record_microbatches(count, message, now)
         usable = _usable(draft.members, workers)

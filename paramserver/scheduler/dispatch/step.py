@@ -25,6 +25,7 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_shares,
     planned_speeds,
 )
+from paramserver.scheduler.dispatch.microbatches import fit_microbatches
 from paramserver.scheduler.messages import AssignedWindow, DataFile, MicrobatchDone, StepPlan
 from paramserver.scheduler.state.journal import MAX_EVENTS, Journal
 from paramserver.scheduler.state.records import MetricSums, Worker
@@ -183,6 +184,7 @@ class BspSteps:
             epoch, start = following
             if epoch >= self.epoch + MAX_OPEN_EPOCHS:
                 break
+            self._shrink_microbatches(stride, workers, now)
             self._grow_microbatches(stride, workers, now)
             stop = min(start + (target - self.horizon) * stride, self.examples)
             window = Window(
@@ -194,6 +196,7 @@ class BspSteps:
                 self.microbatches,
                 self.learning_rate,
                 self.data,
+                self.spec.min_examples,
             )
             assignment = WindowAssignment(window)
             self._cover(assignment, self._candidates(workers))
@@ -241,13 +244,25 @@ class BspSteps:
         """Return the workers that may get microbatches, have a measured speed and seem to be alive."""
         return [w for w in self._candidates(workers) if w.speed is not None and not w.is_doubtful]
 
+    def max_microbatches(self, stride: int) -> int:
+        """Return the most microbatches into which a step of `stride` examples can be divided."""
+        return max(stride // (self.spec.local_steps * self.spec.min_examples), 1)
+
+    def _shrink_microbatches(self, stride: int, workers: Workers, now: float) -> None:
+        """Give steps fewer microbatches if workers have been lost or set aside."""
+        sharing = [workers.active[peer] for peer in workers.eligible()]
+        limit = self.max_microbatches(stride)
+        count = fit_microbatches(workers, sharing, self.microbatches, limit, stride, now)
+        if count < self.microbatches:
+            self.set_microbatches(count, pluralize(len(sharing), "worker"), workers.journal, now)
+
     def _grow_microbatches(self, stride: int, workers: Workers, now: float) -> None:
         """Give steps a microbatch for each worker, if the run allows it and that shortens them."""
         count = self.microbatches
         if not self.spec.elastic_microbatches or len(workers.active) <= count:
             return
         live = self.measured(workers)
-        if (more := min(len(live), stride // self.spec.local_steps)) <= count:
+        if (more := min(len(live), self.max_microbatches(stride))) <= count:
             return
         for speeds in (planned_speeds(live), measured_speeds(live)):
             current, grown = (balance(speeds, n, stride / n) for n in (count, more))
@@ -260,7 +275,8 @@ class BspSteps:
         self.microbatches = count
         message = (
             f"{reason}: a step has {pluralize(count, 'microbatch', 'microbatches')} from step "
-            f"{self.horizon} on; set train.microbatches for bit-identical results"
+            f"{self.horizon} on, which changes the rounding; set train.microbatches for "
+            "bit-identical results"
         )
         journal.record_microbatches(count, message, now)
 
@@ -386,7 +402,7 @@ class BspSteps:
         window = item.window
         examples, count = len(window.minibatch(step)), window.microbatches
         last = window.end - 1  # only this step may be short
-        return range(step, max(last, step + 1)), _part_sizes(examples, count)
+        return range(step, max(last, step + 1)), _part_sizes(examples, count, window.min_examples)
 
     def record_committed(self, committed: int) -> None:
         """Record that the shards have committed all steps before `committed`.
@@ -484,7 +500,15 @@ class BspSteps:
 
 
 @lru_cache(maxsize=16)
-def _part_sizes(examples: int, count: int) -> tuple[int, ...]:
+def _part_sizes(examples: int, count: int, min_examples: int) -> tuple[int, ...]:
     """Return the sizes of the `count` microbatches of a step with this many examples."""
-    window = Window(step=0, epoch=0, start=0, stop=examples, stride=examples, microbatches=count)
+    window = Window(
+        step=0,
+        epoch=0,
+        start=0,
+        stop=examples,
+        stride=examples,
+        microbatches=count,
+        min_examples=min_examples,
+    )
     return tuple(len(window.microbatch(0, index)) for index in range(count))

@@ -103,6 +103,8 @@ def add_worker(run: Run, peer: PeerId, report: Report, now: float) -> Worker:
         peer, report.device, report.kind, now, now, run.seconds(now), step=0, host=report.host
     )
     run.workers.add(worker)
+    if not run.workers.are_mixed:
+        run.workers.devices.add(f"{report.host} {report.kind}")
     return worker
 
 

@@ -98,22 +98,15 @@ def review_shares(
     for worker, speed in zip(workers, speeds, strict=True):
         worker.planned_speed = None if is_equal else speed
         worker.overloads = 0
-    run.has_adapted |= suited != count
     return True
 
 
 def may_adapt(run: Run, speeds: list[Speed]) -> bool:
-    """Return True if the run may choose its number of microbatches by the workers' speeds.
-
-    Equal workers keep the number that the run started with, so that a failure does not change its
-    result. Once the number has changed, it must be able to change back.
-    """
-    if not run.spec.elastic_microbatches:
+    """Return True if the run may choose its number of microbatches by the workers' speeds."""
+    if not (run.spec.elastic_microbatches and run.workers.are_mixed):
         return False
-    mixed = len({(worker.host, worker.device_kind) for worker in run.workers.enabled}) > 1
-    unequal = max(speeds).example >= MIN_SPEED_RATIO * min(speeds).example
-    changed = run.microbatches != run.spec.microbatches
-    return run.has_adapted or (mixed and (unequal or changed))
+    are_unequal = max(speeds).example >= MIN_SPEED_RATIO * min(speeds).example
+    return are_unequal or run.microbatches != len(speeds)
 
 
 def most_microbatches(speeds: list[Speed], examples: int) -> int:

@@ -81,7 +81,6 @@ class Run(ABC):
         time: Time of the last event.
         review_due: Time of the next review of the run's speed.
         reviewed_step: The step at which the shares were last reviewed.
-        has_adapted: Whether a review has changed the number of microbatches in this attempt.
         has_stalled_worker: Whether the last tick has spared a worker that makes no progress, because
             the shards were in doubt. The service then probes them, and ticks again if they all respond.
         is_moving: Whether the leader has yet to finish moving the run's replicas or reducers.
@@ -110,7 +109,6 @@ class Run(ABC):
     time: float = 0.0
     review_due: float = 0.0
     reviewed_step: int = 0
-    has_adapted: bool = False
     has_stalled_worker: bool = False
     is_moving: bool = False
     hosts_in_use: int = 0
@@ -163,6 +161,11 @@ class Run(ABC):
     @abstractmethod
     def microbatches(self) -> int:
         """The current number of microbatches per step."""
+
+    @property
+    @abstractmethod
+    def max_microbatches(self) -> int:
+        """The most microbatches that a step can have, and so the most workers that can get examples."""
 
     @abstractmethod
     def details(self) -> Details:

@@ -83,6 +83,8 @@ class Workers:
         by_name: The active incarnation of each worker name.
         evicted: The evictions, oldest first.
         banned: Evicted workers that were at fault and must not rejoin automatically.
+        devices: The first two combinations of a host and a kind of device that have joined.
+        too_few_since: The time since which fewer workers share a step than it has microbatches.
         task_seconds: Duration of each worker's last task, by name.
         fatal_errors: Why each failed worker cannot work on this run.
         non_finite: (step, time, stable worker name, message) of each NaN or infinite result.
@@ -102,6 +104,8 @@ class Workers:
     by_name: dict[str, Peer] = field(default_factory=dict)
     evicted: dict[Peer, Eviction] = field(default_factory=dict)
     banned: set[Peer] = field(default_factory=set)
+    devices: set[str] = field(default_factory=set)
+    too_few_since: float | None = None
     task_seconds: dict[str, float] = field(default_factory=dict)
     fatal_errors: dict[Peer, FatalError] = field(default_factory=dict)
     non_finite: list[tuple[int, float, str, str]] = field(default_factory=list)
@@ -114,6 +118,11 @@ class Workers:
     def enabled(self) -> list[Worker]:
         """The active workers that are not disabled, in join order."""
         return [worker for peer, worker in self.active.items() if peer.name not in self.disabled]
+
+    @property
+    def are_mixed(self) -> bool:
+        """True if the workers have been on several hosts, or have had several kinds of device."""
+        return len(self.devices) > 1
 
     @property
     def enabled_count(self) -> int:

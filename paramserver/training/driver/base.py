@@ -463,15 +463,21 @@ class BaseDriver(ABC):
                 "that of an uninterrupted run"
             )
             self._device_kinds = frozenset()
-        workers, microbatches = len(state["workers"]), state["microbatches"]
-        fixed = not self._spec.elastic_microbatches
-        if fixed and workers > microbatches and not self._warned_idle:
+        if not self._warned_idle and (note := self._explain_idle_workers(state)):
             self._warned_idle = True
-            current, remedy = self._microbatch_settings(microbatches, workers)
-            echo(
-                f"{pluralize(workers, 'worker')} but {current}, so some workers are idle; start a "
-                f"run with {remedy} to use all"
-            )
+            echo(note)
+
+    def _explain_idle_workers(self, state: RunDocument) -> str | None:
+        """Return how to use the workers for which a step has no microbatch, if there are any."""
+        workers = len(state["workers"])
+        microbatches = state["microbatches"]
+        if self._spec.elastic_microbatches or workers <= microbatches:
+            return None
+        current, remedy = self._microbatch_settings(microbatches, workers)
+        return (
+            f"{pluralize(workers, 'worker')} but {current}, so some workers are idle; start a "
+            f"run with {remedy} to use all"
+        )
 
     @abstractmethod
     def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:

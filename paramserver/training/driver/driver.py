@@ -184,5 +184,16 @@ class Driver(BaseDriver):
             advice += ": set data.validation = 0.1 to keep the best model"
         return advice
 
+    def _explain_idle_workers(self, state: RunDocument) -> str | None:
+        least = self._spec.min_examples
+        workers = len(state["workers"])
+        used = max(state["batch_size"] // least, 1)
+        if least == 1 or workers <= used:
+            return super()._explain_idle_workers(state)
+        return (
+            f"batch_norm needs {least} examples in a microbatch, so only {used} of {workers} workers "
+            f"can get examples: to use all, pass --batch-size {least * workers}, or use layer_norm"
+        )
+
     def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
         return f"train.microbatches = {current}", f"`--set train.microbatches={wanted}`"

@@ -40,6 +40,7 @@ class StepSummary(NamedTuple):
         local: In DiLoCo, the examples that this worker has computed outside of collectives, and the
             seconds that they took.
         weights: The weight of a metric in the mean of its epoch. The default is ``examples``.
+        max_microbatches: The most parts into which the step could be divided; 0 for one per example.
     """
 
     step: int
@@ -48,6 +49,7 @@ class StepSummary(NamedTuple):
     learning_rate: float | None = None
     local: tuple[int, float] = (0, 0.0)
     weights: Mapping[str, float] = {}
+    max_microbatches: int = 0
 
 
 class SavedState(NamedTuple):

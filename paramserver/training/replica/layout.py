@@ -132,10 +132,10 @@ def merged_shares(shares: Sequence[int], initial: int) -> list[int]:
     Workers without microbatches are left out, and the list is empty if the run does not merge.
 
     A worker that merges sends one sum, and can overlap that with its whole backward pass. The total
-    then depends on the shares, so a run merges only once it has more than its ``initial`` number of
+    then depends on the shares, so a run merges only if it has left its ``initial`` number of
     microbatches.
     """
-    return [share for share in shares if share] if sum(shares) > initial else []
+    return [share for share in shares if share] if sum(shares) != initial else []
 
 
 def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:

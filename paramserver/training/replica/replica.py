@@ -596,7 +596,13 @@ class ScriptReplica:
         session, rate = self._session, summary.learning_rate
         self._report_logged()
         rate = float(rate) if rate is not None and 0 <= rate <= MAX_RATE else None
-        record = ScriptRecord("step", summary.step, examples=summary.examples, learning_rate=rate)
+        record = ScriptRecord(
+            "step",
+            summary.step,
+            examples=summary.examples,
+            learning_rate=rate,
+            max_microbatches=summary.max_microbatches,
+        )
         session.add_record(record.with_metrics(summary.metrics))
         self._was_main = self.is_main
         session.end_step(summary.step, *summary.local)

@@ -136,12 +136,11 @@ def test_named_setting_skips_the_search_with_accelerate(tmp_path: Path) -> None:
     assert not messages
 
 
-def test_batch_norm_is_not_halved(tmp_path: Path) -> None:
+def test_batch_norm_is_halved_with_a_warning(tmp_path: Path) -> None:
     model = Tagger(5)
     model.layer = torch.nn.Sequential(torch.nn.BatchNorm1d(5), model.layer)
-    _, (message,) = search_for_size(lambda: with_torch(model, tmp_path))
-    assert "BatchNorm" in message
-    assert "--microbatches 2" in message
+    _, messages = search_for_size(lambda: with_torch(model, tmp_path))
+    assert "warning: BatchNorm sees only 4 examples" in messages[-1]
 
 
 def test_gradient_is_that_of_plain_jax() -> None:

@@ -165,7 +165,7 @@ def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
         result = MetricSums.of_means(one.metrics, one.examples)
         statistics.steps, statistics.reported_rate = one.step, one.learning_rate
         statistics.count_steps(result, one.examples, now)
-        group.examples = max(group.examples, one.examples)
+        group.record_step(one.examples, one.max_microbatches)
         run.batch_size = group.examples or run.batch_size
     elif one.kind == "saved":
         statistics.steps = one.step

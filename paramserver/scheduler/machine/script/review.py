@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from paramserver.scheduler.dispatch.balancing import balance, measured_speeds, planned_shares
+from paramserver.scheduler.dispatch.balancing import (
+    balance,
+    measured_speeds,
+    planned_shares,
+    suggest_microbatches,
+)
 from paramserver.scheduler.machine.review import (
     MAX_INTERVAL,
     MIN_OVERLOAD,
@@ -27,6 +32,11 @@ def review_speed(run: ScriptRun, now: float) -> None:
     if not begin_review(run, now) or plan is None:
         return
     workers = run.replicas.usable(run.workers)
+    fitting = run.replicas.fitting_microbatches(plan.members, run.workers, now)
+    if fitting != plan.microbatches:
+        run.replicas.publish(plan, fitting, run.workers, now)
+        run.reschedule()
+        return
     if not has_new_speeds(run, workers, run.statistics.steps, run.first_step):
         return
     run.reviewed_step = run.statistics.steps
@@ -36,7 +46,7 @@ def review_speed(run: ScriptRun, now: float) -> None:
     if may_adapt(run, speeds):
         # Each worker sends one sum, whatever its share.
         speeds = [Speed(speed.example) for speed in speeds]
-        count = _suited_microbatches(speeds, examples, count)
+        count = _suited_microbatches(speeds, examples, count, run.max_microbatches)
     if review_shares(run, workers, speeds, examples, count):
         run.replicas.publish(plan, count, run.workers, now)
         run.reschedule()
@@ -61,15 +71,19 @@ def _speeds(workers: list[Worker], shares: list[int], now: float) -> list[Speed]
     return [Speed(speed.example, transfer) for speed in speeds]
 
 
-def _suited_microbatches(speeds: list[Speed], examples: int, count: int) -> int:
-    """Return the number of microbatches that suits the speeds, which is at least the current `count`.
+def _suited_microbatches(speeds: list[Speed], examples: int, count: int, most: int) -> int:
+    """Return the number of microbatches, up to `most`, that suits the speeds better than `count`.
 
-    A worker merges its microbatches, so more of them cost nothing. Fewer might not fit its memory.
+    A worker merges its microbatches, so more of them cost nothing. But if only a few are possible,
+    fewer may fit better: seven equal workers end a step sooner with 7 than with 12.
     """
+
+    def seconds(microbatches: int) -> float:
+        return balance(speeds, microbatches, examples / microbatches).seconds
+
     limit = most_microbatches(speeds, examples)
     if limit < len(speeds):
         return count
-    fine = max(min(MERGED_MICROBATCHES * len(speeds), limit, examples), count)
-    before = balance(speeds, count, examples / count).seconds
-    after = balance(speeds, fine, examples / fine).seconds
-    return fine if after < (1 - MIN_OVERLOAD) * before else count
+    fine = min(MERGED_MICROBATCHES * len(speeds), limit, most)
+    best = min(fine, suggest_microbatches(speeds, examples, count, fine), key=seconds)
+    return best if seconds(best) < (1 - MIN_OVERLOAD) * seconds(count) else count

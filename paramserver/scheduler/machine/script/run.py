@@ -58,6 +58,13 @@ class ScriptRun(Run):
         plan = self.replicas.plan
         return self.first_microbatches if plan is None else plan.microbatches
 
+    @property
+    def max_microbatches(self) -> int:
+        """See `Run.max_microbatches`."""
+        if not self.spec.elastic_microbatches:
+            return self.microbatches
+        return self.replicas.max_microbatches
+
     def details(self) -> Details:
         """Return the part of the status that is specific to a script's run."""
         reasons = list(self.not_bit_identical)

@@ -71,7 +71,7 @@ def _suited_microbatches(run: TableRun, speeds: list[Speed]) -> int:
     limit = most_microbatches(speeds, run.stride)
     if limit < len(speeds):
         return run.microbatches
-    limit = min(limit, run.stride // run.spec.local_steps)
+    limit = min(limit, run.step.max_microbatches(run.stride))
     return suggest_microbatches(speeds, run.stride, run.microbatches, limit)
 
 

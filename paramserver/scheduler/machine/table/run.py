@@ -92,6 +92,13 @@ class TableRun(Run):
         return self.step.microbatches
 
     @property
+    def max_microbatches(self) -> int:
+        """See `Run.max_microbatches`."""
+        if not self.spec.elastic_microbatches:
+            return self.microbatches
+        return self.step.max_microbatches(self.stride)
+
+    @property
     def waits_for_driver(self) -> bool:
         """True if the driver must fetch the result, name the next file, or save the best model."""
         return (

@@ -1,4 +1,4 @@
-"""A run says when BatchNorm, and not the user, limits its number of workers."""
+"""Only the user fixes the microbatches of a script's run."""
 
 from typing import Any
 
@@ -15,18 +15,10 @@ def task(option: int | None = None, **fields: Any) -> ScriptTask:
     return ScriptTask(Description(framework="torch", **fields), settings)
 
 
-def test_the_limit_is_that_of_the_run() -> None:
-    script = task(uses_batch_statistics=True)
-    for workers in (2, 9):
-        spec = script.spec("run", workers, None)
-        assert not spec.elastic_microbatches
-        assert f"{spec.microbatches} microbatches" in str(script.explain_worker_limit(workers))
-
-
-def test_no_limit_or_a_chosen_one_needs_no_explanation() -> None:
-    assert task().explain_worker_limit(2) is None
-    assert task(2, uses_batch_statistics=True).explain_worker_limit(2) is None
-    assert task(uses_batch_statistics=True, microbatches=2).explain_worker_limit(2) is None
+def test_batch_norm_does_not_fix_the_microbatches() -> None:
+    assert task(uses_batch_statistics=True).spec("run", 2, None).elastic_microbatches
+    assert not task(2).spec("run", 2, None).elastic_microbatches
+    assert not task(microbatches=2).spec("run", 2, None).elastic_microbatches
 
 
 def test_conflicting_microbatches_are_refused_with_a_remedy() -> None:

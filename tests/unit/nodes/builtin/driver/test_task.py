@@ -18,7 +18,7 @@ RBM = {"model__layers": [{"units": 16, "activation": "sigmoid"}, {}], "pretrain_
     [
         ({}, True),
         ({"train__microbatches": 2}, False),
-        ({"model__layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]}, False),
+        ({"model__layers": [{"units": 16}, {"type": "batch_norm"}, {"units": 10}]}, True),
         ({"mode": "delta", "train__local_steps": 2}, False),
         ({"mode": "average", "train__local_steps": 2}, False),
         ({"consistency": "asp"}, False),
@@ -27,7 +27,7 @@ RBM = {"model__layers": [{"units": 16, "activation": "sigmoid"}, {}], "pretrain_
         ({**RBM, "pretrain__persistent": True}, False),
     ],
 )
-def test_microbatches_may_grow_only_if_that_changes_nothing_but_rounding(
+def test_microbatches_may_grow_only_if_that_changes_no_algorithm(
     changes: dict[str, Any], grows: bool
 ) -> None:
     assert plan_of(recipe_of(**changes)).task.spec("run", 2, None).elastic_microbatches is grows
@@ -39,7 +39,20 @@ def test_accumulation_must_leave_batch_norm_two_examples() -> None:
     task = plan_of(recipe).task
     task.spec("run", 1, None)
     with pytest.raises(ConfigurationError, match="16 chunks .* 4 or less"):
-        task.spec("run", 2, None)
+        task.spec("run", 2, 2)
+
+
+@pytest.mark.parametrize(("fixed", "expected"), [(None, (2, 16)), (4, (4, 1))])
+def test_batch_norm_gets_enough_examples_or_a_warning(
+    fixed: int | None, expected: tuple[int, int]
+) -> None:
+    layers = [{"units": 16}, {"type": "batch_norm"}, {}]
+    task = plan_of(
+        recipe_of(model__layers=layers, train__batch_size=40, train__microbatches=fixed)
+    ).task
+    spec = task.spec("run", 8, None)
+    assert (spec.microbatches, spec.min_examples) == expected
+    assert ("only 10 examples" in str(task.batch_norm_warnings())) == bool(fixed)
 
 
 def test_a_run_that_outlasts_its_schedule_is_told() -> None:

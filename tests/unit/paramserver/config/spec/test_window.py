@@ -29,3 +29,9 @@ def test_microbatches_partition_the_window(
         alone = Window(step, 0, spans[0].start, spans[-1].stop, stride, count)
         assert [alone.microbatch(step, index) for index in range(count)] == spans
     assert positions == list(range(start, start + size))
+
+
+def test_short_step_leaves_microbatches_empty_rather_than_too_small() -> None:
+    for stop, expected in [(64, [16] * 4), (40, [20, 20, 0, 0]), (5, [5, 0, 0, 0])]:
+        window = Window(0, 0, 0, stop, stride=64, microbatches=4, min_examples=16)
+        assert [len(window.microbatch(0, index)) for index in range(4)] == expected

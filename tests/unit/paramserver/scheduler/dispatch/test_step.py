@@ -276,12 +276,12 @@ def test_microbatches_grow_for_a_worker_that_joins() -> None:
     own = [microbatches_in(plan_of(run, who), run.step.horizon - 1) for who in (A, B, C)]
     assert own == [[0], [1], [2]]
     assert notices(run) == [
-        f"3 workers: a step has 3 microbatches from step {step} on; set train.microbatches for "
-        "bit-identical results"
+        f"3 workers: a step has 3 microbatches from step {step} on, which changes the rounding; set "
+        "train.microbatches for bit-identical results"
     ]
     run.evict(C, "gone", 0.0)
     train(run)
-    assert run.step.microbatches == 3, "a failure does not change the result"
+    assert run.step.microbatches == 3, "on one host, the worker is about to restart"
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.events.progress import EventLines
+from paramserver.scheduler.dispatch.microbatches import RESTART_SECONDS
 from paramserver.scheduler.machine.report import describe
 from paramserver.scheduler.machine.table.review import MIN_SECONDS, MIN_STEPS
 from paramserver.scheduler.machine.table.run import TableRun
@@ -189,11 +190,38 @@ def test_elastic_run_keeps_its_microbatches(
     assert run.step.microbatches == 2
 
 
-def test_failure_among_equal_workers_does_not_change_the_microbatches() -> None:
-    run = started(3, "host", elastic_microbatches=True)
-    run.evict(PeerId("w2", 1), "gone", 0.0)
-    train(run, 1, 1.05, step=0.5, seconds=30)
-    assert run.step.microbatches == 3
+@pytest.mark.parametrize("alone", [4, 0.002])
+def test_survivors_of_each_loss_get_one_microbatch_each(alone: float) -> None:
+    run = started(8, "host", elastic_microbatches=True)
+    for left in range(7, 0, -1):
+        run.evict(PeerId(f"w{left}", 1), "gone", run.time)
+        train(run, *[alone] * left, step=alone, seconds=2 * alone)
+        assert shares(run) == [1] * left
+    assert any("changes the rounding" in line for line in shown(run))
+
+
+@pytest.mark.parametrize(("before", "after"), [(3, 2), (2, 2)])
+def test_one_host_keeps_its_microbatches_while_a_worker_may_restart(
+    before: int, after: int
+) -> None:
+    run = started(before, elastic_microbatches=True)
+    run.evict(PeerId(f"w{before - 1}", 1), "gone", 0.0)
+    survivors = [1] * (before - 1)
+    train(run, *survivors, step=0.5, seconds=RESTART_SECONDS - 1)
+    assert run.microbatches == before
+    train(run, *survivors, step=0.5, seconds=3)
+    assert run.microbatches == after
+
+
+@pytest.mark.parametrize(
+    ("min_examples", "expected"), [(1, [2] * 7 + [1]), (BATCH // 12, [1] * 7 + [0])]
+)
+def test_balancing_leaves_each_microbatch_enough_examples(
+    min_examples: int, expected: list[int]
+) -> None:
+    run = started(8, "host", elastic_microbatches=True, min_examples=min_examples, min_in_use=8)
+    train(run, *[4] * 7, 8, step=0.5, seconds=10)
+    assert shares(run) == expected
 
 
 def test_microbatches_ignore_a_short_disturbance_and_follow_a_lasting_change_both_ways() -> None:
