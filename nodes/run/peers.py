@@ -40,6 +40,7 @@ from paramserver_kernels.operating_system import (
 if TYPE_CHECKING:
     from paramserver.peer import SurveyedHost
     from paramserver.peer.daemon.messages import DriverEndpoint
+    from paramserver.training import CopyCheckpoint
 
 SECTIONS = ("CLUSTER", "DEVICE", "STATUS")
 PEERS_PER_CORE = 16
@@ -143,6 +144,7 @@ class Daemons:
     hosts: Sequence[SurveyedHost]
     address: str
     on_endpoint: Callable[[DriverEndpoint], Awaitable[None]]
+    standby: CopyCheckpoint | None = None
 
 
 class Launch(NamedTuple):

@@ -36,7 +36,7 @@ from paramserver.errors import BadCheckpoint, ConfigurationError, UserError
 from paramserver.training import Resume, is_locked
 
 COUNT_KEYS = ("peers", "shards", "workers")
-MINIMUM_KEYS = ("peers", "workers", "min_workers")
+MINIMUM_KEYS = ("peers", "workers", "replicas", "min_workers")
 """The keys of ``cluster`` from which ``min_in_use`` takes its default."""
 
 

@@ -7,7 +7,15 @@ import contextlib
 import json
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
@@ -25,7 +33,7 @@ from nodes.run.remote_output import RemoteOutput
 from nodes.run.resume import flatten
 from nodes.run.settings import CheckpointConfig, RunSettings, TrackingConfig
 from nodes.run.variables import keep_variables, sent_variables, with_variables
-from paramserver.base import announce, echo, nonblocking_echo
+from paramserver.base import announce, echo, is_own_host, name_on_host, nonblocking_echo
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, RunLog, TensorFile, open_log, row_counts
 from paramserver.cli import Interrupted
 from paramserver.config import RunSpec, read_secret
@@ -44,7 +52,7 @@ from paramserver.monitor import (
     Tracker,
     Writer,
 )
-from paramserver.peer import create_launcher
+from paramserver.peer import LOCALHOST, create_launcher
 from paramserver.training import (
     EVENTS_FILE,
     RESULT_FILE,
@@ -65,7 +73,7 @@ if TYPE_CHECKING:
     from paramserver.peer import BootstrapInfo, Peer, SurveyedHost
     from paramserver.peer.daemon.messages import DriverEndpoint
     from paramserver.scheduler import RunDocument
-    from paramserver.training import BaseDriver, StateListener
+    from paramserver.training import BaseDriver, CopyCheckpoint, DriverSite, StateListener
 
 
 P = TypeVar("P", bound=BasePlan[RunSpec])
@@ -173,6 +181,7 @@ class Session(ABC, Generic[P]):
         address: str,
         variables: Mapping[str, str],
         on_endpoint: Callable[[DriverEndpoint], Awaitable[None]],
+        standby: CopyCheckpoint | None = None,
     ) -> None:
         """Start the peers through the daemons of a run over SSH. Call this before preparing the run.
 
@@ -182,10 +191,11 @@ class Session(ABC, Generic[P]):
             address: The IP address at which the other hosts reach this one.
             variables: The values of the variables that ``--env`` and ``--env-file`` name.
             on_endpoint: Called once the driver's peer listens.
+            standby: Waits until another host's daemon has copied a checkpoint.
         """
         keep_variables(variables)
         hosts = sorted(hosts, key=lambda host: host.name != own)
-        self._daemons = Daemons(hosts, address, on_endpoint)
+        self._daemons = Daemons(hosts, address, on_endpoint, standby)
 
     def _place(
         self,
@@ -398,6 +408,24 @@ class Session(ABC, Generic[P]):
     async def _launched_spec(self, peers: LaunchedPeers, plan: P) -> RunSpec:
         return peers.spec(plan)
 
+    def _site(self, plan: P, settings: RunSettings) -> DriverSite:
+        """Return what the driver needs to decide whether the run may train on a single host."""
+        from paramserver.training import DriverSite  # slow to import
+
+        daemons = self._daemons
+        is_elsewhere = daemons is not None and daemons.hosts[0].name != LOCALHOST
+        on_localhost = (name_on_host("worker-", LOCALHOST), name_on_host("peer-", LOCALHOST))
+
+        def obstacle(peers: Collection[str]) -> str | None:
+            if is_elsewhere and any(name.startswith(on_localhost) for name in peers):
+                return "it is your machine, which may leave; --driver localhost allows that"
+            used = 0 if plan.renews_restarts else self.result.restarts
+            if used >= settings.train.max_restarts:
+                return "train.max_restarts allows no restart after a crash there"
+            return None
+
+        return DriverSite(obstacle, is_own_host, daemons.standby if daemons else None)
+
     async def _drive(
         self,
         driver_class: type[D],
@@ -424,6 +452,7 @@ class Session(ABC, Generic[P]):
 
         page = self._page
         assert page is not None
+        plan = replace(plan, site=self._site(plan, settings))
 
         def on_state(state: RunDocument) -> None:
             if peers is not None:

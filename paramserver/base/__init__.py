@@ -40,7 +40,13 @@ if TYPE_CHECKING:
     )
     from paramserver.base.formats import StoredFormat
     from paramserver.base.histogram import Count, Histogram
-    from paramserver.base.hosts import connect_to, local_address, reachable_address, resolve_host
+    from paramserver.base.hosts import (
+        connect_to,
+        is_own_host,
+        local_address,
+        reachable_address,
+        resolve_host,
+    )
     from paramserver.base.identity import (
         ChainOwner,
         Consistency,

@@ -79,6 +79,17 @@ def local_address(host: str, family: int = socket.AF_UNSPEC, interface: str = ""
     raise errors[0]
 
 
+def is_own_host(host: str) -> bool:
+    """Return True if ``host`` is a name or an address of this machine. Blocks for DNS lookups."""
+    host = host.strip("[]")
+    if host == socket.gethostname():
+        return True
+    try:
+        return any(local_address(host) == address.name[0] for address in _getaddrinfo(host, 0))
+    except (OSError, UnicodeError):
+        return False
+
+
 def reachable_address(toward: Sequence[str] = (), family: int = socket.AF_INET) -> str:
     """Return the address at which other machines most likely reach this one. Blocks for DNS lookups.
 

@@ -38,7 +38,7 @@ from paramserver.peer import (
     watch_lifeline,
 )
 from paramserver.rpc import is_local
-from paramserver.training import DriverHost, Role
+from paramserver.training import CopyStore, DriverHost, Role
 from paramserver_kernels.device.cache import user_directory
 from paramserver_kernels.errors import NoWritableDirectory
 from paramserver_kernels.factory import open_optimizer_device
@@ -100,6 +100,7 @@ def run_in_foreground(
         storage=open_storage(config.cluster) if shard and info is None else None,
         state=_state_directory() if embedded else None,
     )
+    peer.requests.add(CopyStore().handlers)
     # A token that `paramserver status --token` can print stays out of the log.
     tokens = None if secret or config.status.token_file else peer.status_tokens
     with name_listen_in_errors(options.listen):

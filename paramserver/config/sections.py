@@ -220,7 +220,7 @@ class ClusterConfig(Section):
             starts. A script also waits for all workers that it launches itself.
         min_in_use: The fewest workers that a run keeps in use, even if it would be faster with more
             spares. With 2 or more, it also keeps two hosts. Defaults to the largest of ``peers``,
-            ``workers`` and ``min_workers`` that you have set, or else to 1.
+            ``workers``, ``replicas`` and ``min_workers`` that you have set, or else to 1.
         max_workers: The most workers that a run gets. A run that starts its own peers requests this
             many, begins as soon as ``peers`` or ``workers`` of them are ready, and grows as the others
             arrive; ``--peers 2:8`` sets both keys. On a standing cluster the default is no limit.
@@ -297,7 +297,8 @@ class ClusterConfig(Section):
     def _check(self) -> ClusterConfig:
         # Stored settings cannot tell the user's number of peers from one that the run has chosen.
         asked = self.worker_count if self.has_counts else 1
-        self._set_default("min_in_use", max(asked, self.min_workers))
+        replicas = self.replicas if "replicas" in self.model_fields_set else 1
+        self._set_default("min_in_use", max(asked, replicas, self.min_workers))
         if self.peers is None and self.shards is None and self.workers is None:
             self.__dict__["peers"] = 2
         scale = max(self.failure_timeout / FAILURE_TIMEOUT, 1.0)

@@ -773,6 +773,13 @@ class BestWeights(NamedTuple):
     validation: Validation
 
 
+class LoneHost(NamedTuple):
+    """The ``host`` on which a run trains alone, or is about to. Each question has a new ``number``."""
+
+    number: int
+    host: str
+
+
 @message(3017)
 class Directive:
     """Reply to `AwaitDirective`: the actions that a run needs from its driver.
@@ -789,6 +796,7 @@ class Directive:
         finished: The run has ended; fetch the result.
         state: The run's status document.
         lost: The attempt has lost its script's state, so the driver must start another.
+        lone_host: If set, the driver must keep checkpoints on another machine, and send `SetSafeguard`.
     """
 
     revision: int
@@ -800,6 +808,24 @@ class Directive:
     finished: bool
     state: Annotated[RunDocument, SkipValidation]
     lost: bool = False
+    lone_host: LoneHost | None = None
+
+
+@message(3060)
+class SetSafeguard(RequestMessage[Ack]):
+    """The driver's answer to `Directive.lone_host`, which it sends again if that answer changes.
+
+    Attributes:
+        run: The run's name.
+        number: The `LoneHost.number` of the question.
+        place: Tells the user where the checkpoints are, if they would survive that host.
+        obstacle: Otherwise, why the run must not depend on that host.
+    """
+
+    run: str
+    number: int
+    place: str | None
+    obstacle: str | None
 
 
 @message(3018)

@@ -353,6 +353,7 @@ class RunDocument(TypedDict):
     batch_size: int
     microbatches: int
     checkpoint: CheckpointDocument
+    crash_risk: str | None
     workers: dict[str, WorkerDocument]
     stragglers: dict[str, str]
     evicted: dict[str, str]

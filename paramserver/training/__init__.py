@@ -10,6 +10,7 @@ checkpoints (`paramserver.checkpoint`) or contain any model (`nodes`).
 - `worker` pulls weights, computes and pushes, in each consistency model.
 - `replica` is the worker of a script, which has its own weights and only adds gradients.
 - `blobs` delivers the training data from the driver to the workers.
+- `copies` keeps the checkpoints on a second machine while a run trains on a single host.
 - `detached` keeps a run going after the process that submitted it has exited.
 - `transfer` moves files in ranges, for blobs, detached runs and a script's state.
 - `context` lists the parts of a peer that a driver or a worker may use.
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from paramserver.training.blobs.batches import BatchServer, split_batch, transfer_in_batches
     from paramserver.training.blobs.relay import BlobRelay
     from paramserver.training.context import PeerContext, Role, run_router
+    from paramserver.training.copies.keeper import CopyCheckpoint, DriverSite
+    from paramserver.training.copies.store import CopyStore
     from paramserver.training.detached.client import (
         ClusterRuns,
         RunUnreachable,

@@ -31,7 +31,7 @@ from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.peer import Peer, watch_lifeline
-from paramserver.training import ScriptReplica, ScriptRole
+from paramserver.training import CopyStore, ScriptReplica, ScriptRole
 
 log = logging.getLogger(__name__)
 
@@ -229,6 +229,7 @@ class WorkerPeer:
             candidate=False,
             waits_for_coordinator=by_hand,
         )
+        peer.requests.add(CopyStore().handlers)
         gone = ScriptEnd(TryAgain.exit_code, "the launcher exited")
         try:
             async with asyncio.TaskGroup() as group:

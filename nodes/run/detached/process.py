@@ -17,11 +17,11 @@ from typing import Any
 
 from nodes.run.detached.successor import Successor
 from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity, run_loop
-from paramserver.checkpoint import open_directory
+from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
-from paramserver.errors import ParamserverError
+from paramserver.errors import NotReady, ParamserverError
 from paramserver.peer import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
-from paramserver.peer.daemon.messages import DriverEndpoint, RegisterDriver
+from paramserver.peer.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
 from paramserver.training import RunWriter, StoredRun
 from paramserver_kernels.operating_system import volunteer_for_oom_killer
@@ -59,8 +59,10 @@ async def drive_on_host(
     identity = Identity(job.cluster.name, *new_identity(None, "driver"), "client")
     pool = ConnectionPool(TcpNetwork(identity, daemon.secret))
     heartbeat = RegisterDriver(None)
+    reply = DriverRegistered()
 
     async def send_heartbeat() -> None:
+        nonlocal reply
         with contextlib.suppress(ParamserverError):  # the daemon replaces a silent driver
             reply = await pool.request(daemon.join, heartbeat, timeout=job.cluster.timeout)
             if reply.hand_over:
@@ -76,7 +78,15 @@ async def drive_on_host(
         heartbeat = RegisterDriver(endpoint)
         await send_heartbeat()
 
-    session.use_daemons(job.hosts, job.host, job.address, variables, publish)
+    async def wait_for_standby(manifest: Manifest) -> str:
+        _, step = attempt_and_step(manifest.folder)
+        while reply.standby is not None:  # the daemon gives up on a standby that makes no progress
+            if reply.safe_step is not None and reply.safe_step >= step:
+                return f"on {reply.standby}"
+            await asyncio.sleep(POLL_INTERVAL / 4)
+        raise NotReady("no other host copies the run")
+
+    session.use_daemons(job.hosts, job.host, job.address, variables, publish, wait_for_standby)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, session.stored.hand_over)
     beating = asyncio.create_task(send_heartbeats())
     try:

@@ -187,6 +187,8 @@ class HealthMonitor:
             if error is not None:
                 text = f"run {run['run']}: its last checkpoint failed: {error}"
                 problems.append(_problem("checkpoint_failed", text))
+            if run["crash_risk"] is not None:
+                problems.append(_problem("lone_host", f"run {run['run']}: {run['crash_risk']}"))
         checkpoints = {key[0]: checkpoint for key, checkpoint in self._checkpoints.items()}
         self.own = PeerHealth(
             self.unreachable(),

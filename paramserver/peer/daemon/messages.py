@@ -61,9 +61,13 @@ class DriverRegistered:
 
     Attributes:
         hand_over: True if the driver must stop with a checkpoint, and leave the run to the next driver.
+        standby: The host that copies the run, unless it has failed to do so for some time.
+        safe_step: The step from which ``standby`` could continue, once it has a copy of this term.
     """
 
     hand_over: bool = False
+    standby: str | None = None
+    safe_step: Count | None = None
 
 
 @message(8001)

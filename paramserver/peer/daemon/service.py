@@ -408,7 +408,11 @@ class Daemon:
     def _register_driver(self, request: Request[RegisterDriver]) -> Response:
         if self._runner is None:
             raise NotReady(f"{self._host} is no longer the driver's host")
-        return Response(DriverRegistered(self._runner.register(request.message.endpoint)))
+        hand_over = self._runner.register(request.message.endpoint)
+        standby = self._runner.standby
+        if standby.problem is not None:
+            return Response(DriverRegistered(hand_over))
+        return Response(DriverRegistered(hand_over, standby.host, standby.safe_step))
 
     @handles(PollDuties)
     async def _poll_duties(self, request: Request[PollDuties]) -> Response:

@@ -23,6 +23,7 @@ from paramserver.scheduler.messages import (
     ResumeRun,
     SetBatchSize,
     SetLearningRate,
+    SetSafeguard,
     SetTurnedAway,
     SetWorkerEnabled,
     SolverStepDone,
@@ -125,6 +126,7 @@ ControlRequest = (
     | BestModelSaved
     | RequestCheckpoint
     | CheckpointDone
+    | SetSafeguard
     | SetBatchSize
     | SetLearningRate
     | SetWorkerEnabled

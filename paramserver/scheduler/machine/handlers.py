@@ -17,6 +17,7 @@ from paramserver.scheduler.machine.events import (
 )
 from paramserver.scheduler.machine.instructions import Answer
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.safeguard import record_safeguard
 from paramserver.scheduler.messages import (
     CheckpointDone,
     CheckpointRequested,
@@ -24,6 +25,7 @@ from paramserver.scheduler.messages import (
     Leave,
     Report,
     RequestCheckpoint,
+    SetSafeguard,
     StopRun,
 )
 from paramserver.scheduler.state.records import Worker
@@ -61,6 +63,8 @@ def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
             run.stop(event.reason, now)
         case Stalled():
             run.statistics.count_stall(event.seconds)
+        case SetSafeguard():
+            record_safeguard(run, event, now)
         case RequestCheckpoint():
             run.revision += 1
             return CheckpointRequested(run.checkpoints.request())

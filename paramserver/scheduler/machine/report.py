@@ -9,6 +9,7 @@ from pydantic import BaseModel
 
 from paramserver.config import Phase
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.safeguard import describe_risk
 from paramserver.scheduler.machine.stragglers import stragglers
 from paramserver.scheduler.messages import Directive
 from paramserver.scheduler.run_document import (
@@ -53,6 +54,7 @@ def build_directive(run: Run, now: float) -> Directive:
         finished=run.finished,
         state=describe(run, now),
         lost=details.lost,
+        lone_host=run.safeguard.lone,
     )
 
 
@@ -116,6 +118,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "batch_size": run.batch_size,
         "microbatches": run.microbatches,
         "checkpoint": cast(CheckpointDocument, asdict(run.checkpoints)),
+        "crash_risk": describe_risk(run),
         "workers": {
             peer.name: {
                 "incarnation": peer.incarnation,

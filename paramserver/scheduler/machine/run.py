@@ -22,7 +22,7 @@ from paramserver.scheduler.machine.saved import SavedTotals
 from paramserver.scheduler.messages import BestWeights
 from paramserver.scheduler.run_document import EvictionCause, FollowDocument, Metrics, Validations
 from paramserver.scheduler.state.journal import Journal
-from paramserver.scheduler.state.records import Checkpoints, Worker
+from paramserver.scheduler.state.records import Checkpoints, Safeguard, Worker
 from paramserver.scheduler.state.serialization import Spec
 from paramserver.scheduler.state.statistics import PushTotals, Statistics
 from paramserver.scheduler.state.workers import Eviction, Workers
@@ -70,6 +70,7 @@ class Run(ABC):
         workers: Membership and failure detection.
         statistics: Counters, metrics and training time.
         checkpoints: The latest checkpoint that was requested, and the latest that was written.
+        safeguard: Whether the checkpoints would survive the only host in use.
         instructions: Output of the event being handled; not serialized.
         phase: Current phase.
         status: "running", "done", "stopped" or "failed".
@@ -96,6 +97,7 @@ class Run(ABC):
     workers: Workers
     statistics: Statistics
     checkpoints: Checkpoints
+    safeguard: Safeguard
     instructions: Annotated[
         list[Instruction], PlainValidator(lambda _: []), PlainSerializer(lambda _: None)
     ]
@@ -123,6 +125,7 @@ class Run(ABC):
         self.kinds = set()
         self.workers = Workers(spec, Journal(now), now, worker_command)
         self.checkpoints = Checkpoints()
+        self.safeguard = Safeguard()
         self.instructions = []
 
     def __repr__(self) -> str:

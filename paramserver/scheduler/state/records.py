@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 
 from paramserver.base import Count, Span
 from paramserver.config import METRIC_LIMIT, MetricLimit, MetricName, is_tunneled
-from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.messages import LoneHost, Speed
 from paramserver.scheduler.run_document import CurveDocument, Metrics
 from paramserver.scheduler.state.serialization import Peer
 
@@ -332,6 +332,33 @@ class Worker:
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""
         self.last_seen, self.disconnected_at, self.suspected = now, None, False
+
+
+@dataclass(slots=True)
+class Safeguard:
+    """What the driver has said about training on a single host; see `machine.safeguard`.
+
+    Attributes:
+        lone: The current question to the driver.
+        place: Its answer, once a checkpoint would survive that host.
+        needed_at: When the run last trained on that host alone, or wanted to.
+        needed_step: The number of steps by then.
+        announced: What the user was last told about the risk.
+        obstacles: Why and until when the driver has refused a host, by host.
+    """
+
+    lone: LoneHost | None = None
+    place: str | None = None
+    needed_at: float = 0.0
+    needed_step: int = 0
+    announced: str | None = None
+    obstacles: dict[str, tuple[str, float]] = field(default_factory=dict)
+
+    def begin(self, lone: LoneHost | None) -> None:
+        """Replace the question, and forget the last answer."""
+        self.lone = lone
+        self.place = None
+        self.announced = None
 
 
 @dataclass(slots=True)

@@ -42,6 +42,7 @@ from paramserver.scheduler.messages import (
     StopRun,
 )
 from paramserver.training.context import PeerContext
+from paramserver.training.copies.keeper import CopyKeeper
 from paramserver.training.driver.diagnosis import (
     explain_no_contact,
     missing_peers,
@@ -110,6 +111,7 @@ class BaseDriver(ABC):
         self._announced_wait: str | None = None
         self._unreachable = self._warned_unreachable = self._warned_idle = False
         self._saver: RunSaver | None = None  # while `_drive` runs
+        self._copies = CopyKeeper(self.plan, self._spec, peer)
         self._loop = asyncio.get_running_loop()
         self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
 
@@ -127,6 +129,7 @@ class BaseDriver(ABC):
         spec = spec.model_copy(update={"attempt": max(spec.attempt, last.attempt + 1)})
         driver = type(self)(plan, spec, self._peer, self.output, self._listener, self._poll_peers)
         driver._stop_reason = self._stop_reason
+        driver._copies = self._copies
         return driver
 
     def require_peers(self, *, workers: int, shards: int) -> None:
@@ -222,6 +225,7 @@ class BaseDriver(ABC):
             raise root_cause(errors) from errors
         finally:
             await self._withdraw()
+        await self._copies.delete_copy()  # not after an error, which may be this machine's disk
         return result
 
     @abstractmethod
@@ -341,6 +345,7 @@ class BaseDriver(ABC):
             ) from None
         finally:
             self._stop_timeout = None
+            self._copies.stop()
         if result.failed_with(NoContact):
             result.error = explain_no_contact(self._peer, self._spec) or result.error
         return state
@@ -387,6 +392,7 @@ class BaseDriver(ABC):
             self._record_success()
             revision = directive.revision
             await self._observe(result, directive.state, group)
+            self._copies.observe(directive, group)
             if directive.checkpoint is not None:
                 requested = directive.checkpoint_requested
                 saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)

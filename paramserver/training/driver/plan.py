@@ -28,6 +28,7 @@ from paramserver.training.task import BaseTask, ReplicaTask, S_co, Task
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import OptimizerState
+    from paramserver.training.copies.keeper import DriverSite
 
 T = TypeVar("T", bound=Task, covariant=True)
 
@@ -107,6 +108,7 @@ class BasePlan(ABC, Generic[S_co]):
         tenure: See `RunSpec.tenure`. If it is above 0, the driver continues the attempt that is still
             in the cluster, if it can. The driver's caller must then `withdraw` the run once the model
             is stored.
+        site: What the driver's caller knows about the run's machines, beyond their addresses.
     """
 
     task: BaseTask[S_co]
@@ -120,6 +122,7 @@ class BasePlan(ABC, Generic[S_co]):
     upload: Callable[[], None] | None = None
     pause_timeout: float | None = None
     tenure: int = 0
+    site: DriverSite | None = None
 
     @property
     def retention(self) -> Retention:

@@ -1,0 +1,101 @@
+"""Lets a run train on one of its hosts only while a second machine has its checkpoints.
+
+A spare has no current state. If the workers on all other hosts are spares, the *lone host* therefore
+has the only one. Only the driver knows where the checkpoints are, so the scheduler asks it before the
+switch, through `Directive.lone_host`, and the driver answers with `SetSafeguard`.
+
+A loss can also leave a lone host, and the scheduler then asks afterward. If the driver names an
+obstacle, at first or later, that host drops out of `lone_hosts`, and the policy recalls a spare.
+"""
+
+from __future__ import annotations
+
+from paramserver.config import TableRunSpec
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.messages import LoneHost, SetSafeguard
+
+OBSTACLE_SECONDS = 300.0
+"""The time after which the driver may be asked again about a host that it has refused."""
+LINGER_SECONDS = 60.0
+LINGER_STEPS = 20
+"""A safeguard ends once it was not needed for this long, so that it outlasts a trial of the spares."""
+
+
+def lone_hosts(run: Run) -> frozenset[str]:
+    """Return the hosts that the driver has not recently refused as the only one in use."""
+    obstacles = run.safeguard.obstacles
+    refused = {host for host, (_, until) in obstacles.items() if run.time < until}
+    return frozenset({worker.host for worker in run.workers.enabled} - refused)
+
+
+def may_train_alone(run: Run, host: str, now: float) -> bool:
+    """Return True if the run's checkpoints would survive ``host``; or else ask the driver for that."""
+    if isinstance(run.spec, TableRunSpec) and run.spec.follows:  # it keeps all of its replicas
+        return True
+    if host not in lone_hosts(run):
+        return False
+    safeguard = run.safeguard
+    if safeguard.lone is None or safeguard.lone.host != host:
+        run.revision += 1
+        safeguard.begin(LoneHost(run.revision, host))
+    safeguard.needed_at = now
+    safeguard.needed_step = run.statistics.steps
+    return safeguard.place is not None
+
+
+def review_safeguard(run: Run, now: float) -> None:
+    """Keep the safeguard while the run has a lone host, and tell the user what a crash would cost."""
+    safeguard = run.safeguard
+    host = _current_lone_host(run)
+    if host is not None:
+        may_train_alone(run, host, now)
+        risk = describe_risk(run)
+        if safeguard.place is not None and risk is not None and risk != safeguard.announced:
+            safeguard.announced = risk
+            run.journal.record_hint(risk, now)
+            run.revision += 1
+    elif (
+        now > safeguard.needed_at + LINGER_SECONDS
+        and run.statistics.steps > safeguard.needed_step + LINGER_STEPS
+    ):
+        safeguard.begin(None)
+
+
+def record_safeguard(run: Run, answer: SetSafeguard, now: float) -> None:
+    """Accept the driver's answer, unless it belongs to an earlier question."""
+    safeguard = run.safeguard
+    if safeguard.lone is None or safeguard.lone.number != answer.number:
+        return
+    host = safeguard.lone.host
+    safeguard.place = answer.place
+    run.review_due = now
+    run.revision += 1
+    if answer.obstacle is not None:
+        if host not in safeguard.obstacles:
+            text = f"the run does not train on {_name(run, host)} alone: {answer.obstacle}"
+            run.journal.record_hint(text, now)
+        safeguard.obstacles[host] = (answer.obstacle, now + OBSTACLE_SECONDS)
+        safeguard.begin(None)
+
+
+def describe_risk(run: Run) -> str | None:
+    """Return what the loss of the run's lone host would cost, or None if there is no such host."""
+    safeguard = run.safeguard
+    if run.finished or safeguard.lone is None or safeguard.lone.host != _current_lone_host(run):
+        return None
+    return (
+        f"only {_name(run, safeguard.lone.host)} trains, so a crash there would now repeat the steps "
+        f"since the last checkpoint ({safeguard.place or 'a new one is on its way'}); "
+        "--set cluster.min_in_use=2 keeps a second host in use"
+    )
+
+
+def _current_lone_host(run: Run) -> str | None:
+    hosts = {worker.host for worker in run.workers.in_use}
+    return min(hosts) if len(hosts) == 1 and run.workers.spare_hosts else None
+
+
+def _name(run: Run, host: str) -> str:
+    """Name a host by one of its workers, whose name tells the user more than an address does."""
+    names = [worker.id.name for worker in run.workers.enabled if worker.host == host]
+    return f"the host of {min(names)}" if names else host
