@@ -124,6 +124,14 @@ groups:
           summary: A follow run has quarantined files.
           description: "`paramserver status` names the last one."
 
+      - alert: ParamserverLoneHost
+        expr: max by (job) (paramserver_health_problems{kind="lone_host"}) > 0
+        for: 10m
+        labels: { severity: info }
+        annotations:
+          summary: A run trains on one host, whose crash would repeat steps.
+          description: "`cluster.min_in_use = 2` keeps a second host in use."
+
       - alert: ParamserverSlowLink
         expr: max by (job, peer) (paramserver_health_problems{kind="slow_link"}) > 0
         for: 10m

@@ -74,6 +74,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="peer_refused", peer="b"}'
@@ -111,6 +113,14 @@ tests:
             exp_annotations:
               summary: "A follow run has quarantined files."
               description: "`paramserver status` names the last one."
+      - { eval_time: 29m, alertname: ParamserverLoneHost }
+      - eval_time: 30m
+        alertname: ParamserverLoneHost
+        exp_alerts:
+          - exp_labels: { job: lab, severity: info }
+            exp_annotations:
+              summary: "A run trains on one host, whose crash would repeat steps."
+              description: "`cluster.min_in_use = 2` keeps a second host in use."
       - { eval_time: 29m, alertname: ParamserverSlowLink }
       - eval_time: 30m
         alertname: ParamserverSlowLink

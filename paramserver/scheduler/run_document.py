@@ -303,6 +303,7 @@ class RunDocument(TypedDict):
         waits_for: What the run is blocked on, or None.
         curves: The "training" and "validation" curves.
         events: The most recent events of this attempt, ordered by sequence number.
+        crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
         stragglers: Why each straggling worker is making no progress, by name.
         evicted: Why each absent worker was removed from the run, by name.
         eviction_causes: The cause of each entry of `evicted`.

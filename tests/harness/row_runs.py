@@ -80,6 +80,7 @@ class RowTask:
         )
         return TableRunSpec(
             name=name,
+            min_in_use=1024,
             seed=1,
             table=table,
             batch_size=BATCH,

@@ -62,6 +62,7 @@ class SchedulerWorkload(Contender):
         table = TableSpec(size=1, consistency="bsp", microbatches=workers)
         self._spec = TableRunSpec(
             name="run",
+            min_in_use=1024,
             table=table if bsp else TableSpec(size=1, consistency="asp"),
             examples=WORK_ITEMS_PER_WORKER * BATCH * workers,
             batch_size=BATCH * workers if bsp else BATCH,

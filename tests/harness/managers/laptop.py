@@ -34,6 +34,7 @@ class Laptop(Machine):
         self.variables = {
             "HOME": f"/home/{self.user}",
             "LANG": "C.UTF-8",
+            "PARAMSERVER_CLUSTER__MIN_IN_USE": "1024",  # as in all other tests; see WITH_SPARES
             "PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin",
         }
         self._commands = contextlib.ExitStack()

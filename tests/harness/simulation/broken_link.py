@@ -121,6 +121,7 @@ def train_with_broken_link(
     host_of = dict(zip([*cluster.members, cluster.host], [*hosts, case.coordinator], strict=True))
     spec = TableRunSpec(
         name="run",
+        min_in_use=1024,
         table=TableSpec(
             size=128 * 12,
             consistency=case.consistency,

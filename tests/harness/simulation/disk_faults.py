@@ -132,6 +132,7 @@ class DiskScenario:
         )
         spec = TableRunSpec(
             name="run",
+            min_in_use=1024,
             table=draw_rows(rng, table) if rng.random() < 0.7 or rows else table,
             batch_size=8,
             examples=64,

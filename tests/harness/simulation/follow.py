@@ -80,6 +80,7 @@ class FollowScenario:
         }
         spec = TableRunSpec(
             name="run",
+            min_in_use=1024,
             follows=True,
             table=TableSpec.model_validate(table),
             batch_size=BATCH_SIZE,

@@ -471,6 +471,7 @@ def _draw_scenario(rng: Random) -> Scenario:
     examples, batch = rng.choice((64, 128)), rng.choice((8, 16))
     spec = TableRunSpec(
         name="run",
+        min_in_use=1024,
         table=TableSpec(
             size=examples * rng.choice((4, 12, 20)),
             consistency=consistency,

@@ -129,6 +129,7 @@ async def _measure(
         batch_size *= 2  # the arithmetic needs a power of two, and the model equal microbatches
     spec = TableRunSpec(
         name="run",
+        min_in_use=1024,
         table=setup.table,
         batch_size=min(batch_size, setup.size),
         examples=setup.size,

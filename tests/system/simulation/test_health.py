@@ -68,7 +68,9 @@ class Lab:
 
     async def train(self, directory: Path) -> asyncio.Task[Any]:
         """Start an endless run "r" that writes a checkpoint every 20 s."""
-        spec = TableRunSpec(name="r", table=TABLE, examples=64, epochs=100_000, batch_size=8)
+        spec = TableRunSpec(
+            name="r", min_in_use=1024, table=TABLE, examples=64, epochs=100_000, batch_size=8
+        )
         driver = SimulatedRun(await self.cluster.host.running(), spec, directory, 20.0)
         return self.loop.create_task(driver.run(), context=self.cluster.host.process.context.copy())
 

@@ -77,6 +77,7 @@ def train(
     )
     spec = TableRunSpec(
         name="run",
+        min_in_use=1024,
         table=table,
         batch_size=12,
         examples=12 * steps,

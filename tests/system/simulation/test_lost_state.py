@@ -41,6 +41,7 @@ CI_SEEDS = 8
 LATE = 3 * RECOVERY_TIMEOUT
 RUN = TableRunSpec(
     name="run",
+    min_in_use=1024,
     table=TableSpec(size=256, optimizer=Optimizer(name="sgd", learning_rate=1.0)),
     batch_size=16,
     examples=64,

@@ -79,6 +79,7 @@ class Rollback:
         """Drive a run that needs all workers, and gives up sooner than the leader does."""
         spec = TableRunSpec(
             name=name,
+            min_in_use=1024,
             table=TableSpec(size=256, optimizer=Optimizer(name="sgd", learning_rate=1.0)),
             batch_size=16,
             examples=64,

@@ -56,6 +56,7 @@ def run_partitioned(
     roles = [role for _, role in machines]
     spec = TableRunSpec(
         name="r",
+        min_in_use=1024,
         table=TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES),
         examples=64,
         epochs=100_000,

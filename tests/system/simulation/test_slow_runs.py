@@ -64,6 +64,7 @@ def simulate_run(
     random.seed(1)
     spec = TableRunSpec(
         name="r",
+        min_in_use=1024,
         table=table,
         examples=64,
         epochs=epochs,

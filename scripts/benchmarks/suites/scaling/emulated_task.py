@@ -69,6 +69,7 @@ class EmulatedTask:
         )
         return TableRunSpec(
             name=name,
+            min_in_use=1024,
             table=table,
             epochs=1,
             examples=MAX_EXAMPLES,

@@ -299,6 +299,7 @@ class ScriptScenario:
                     "timeout": self.timeout,
                     "recovery_timeout": self.recovery_timeout,
                     "replicas": self.replicas,
+                    "min_in_use": 1024,
                 },
                 "checkpoint": {"every": 0.3, "keep": 2},
                 "project": {"in_place": self.in_place},
