@@ -25,7 +25,7 @@ def lone_hosts(run: Run) -> frozenset[str]:
     """Return the hosts that the driver has not recently refused as the only one in use."""
     obstacles = run.safeguard.obstacles
     refused = {host for host, (_, until) in obstacles.items() if run.time < until}
-    return frozenset({worker.host for worker in run.workers.enabled} - refused)
+    return frozenset(_hosts(run) - refused)
 
 
 def may_train_alone(run: Run, host: str, now: float) -> bool:
@@ -70,7 +70,10 @@ def record_safeguard(run: Run, answer: SetSafeguard, now: float) -> None:
     safeguard.place = answer.place
     run.review_due = now
     run.revision += 1
-    if answer.obstacle is not None:
+    if answer.obstacle is not None and len(_hosts(run)) < 2:  # no spare is left to recall
+        run.journal.record_hint(f"only {_name(run, host)} is left, and {answer.obstacle}", now)
+        safeguard.begin(None)
+    elif answer.obstacle is not None:
         if host not in safeguard.obstacles:
             text = f"the run does not train on {_name(run, host)} alone: {answer.obstacle}"
             run.journal.record_hint(text, now)
@@ -90,9 +93,13 @@ def describe_risk(run: Run) -> str | None:
     )
 
 
+def _hosts(run: Run) -> set[str]:
+    return {worker.host for worker in run.workers.enabled}
+
+
 def _current_lone_host(run: Run) -> str | None:
     hosts = {worker.host for worker in run.workers.in_use}
-    return min(hosts) if len(hosts) == 1 and run.workers.spare_hosts else None
+    return min(hosts) if len(hosts) == 1 and len(_hosts(run)) > 1 else None
 
 
 def _name(run: Run, host: str) -> str:

@@ -257,7 +257,7 @@ def _plan(consistency: Consistency, directory: Path) -> Plan[RecipeTask]:
                 "optimizer": "sgd",
                 "learning_rate": 1.0,
             },
-            "cluster": {"timeout": TIMEOUT},
+            "cluster": {"timeout": TIMEOUT, "min_in_use": WORKERS},
         }
     )
     return RecipeTask(recipe, load_dataset(recipe.data)).plan(new_run_name(recipe.name))

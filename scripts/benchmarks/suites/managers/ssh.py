@@ -94,7 +94,7 @@ async def run(settings: Settings, reporter: Reporter) -> None:
 async def main(order: Order, on_ssh: Sequence[str]) -> dict[str, list[float]]:
     """Return each contender's seconds in every round; ``on_ssh`` are the options for the hosts."""
     hosts = on_ssh[on_ssh.index("--hosts") + 1].split(",")
-    launched = [*on_ssh, "--cpus=1"]
+    launched = [*on_ssh, "--cpus=1", f"--set=cluster.min_in_use={len(hosts)}"]
     contenders = {
         "local launch": partial(_time_to_first_step, f"--workers={PEERS}"),
         "launch": partial(_time_to_first_step, *on_ssh),

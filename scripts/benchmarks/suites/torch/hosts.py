@@ -66,7 +66,8 @@ async def training_script(
             return await cluster.enter_async_context(running)
 
         await cluster.start()
-        run = await start(first, "run", "--workers=1", f"--output={OUTPUT}")
+        keep_all = f"--set=cluster.min_in_use={len(network.hosts)}"
+        run = await start(first, "run", "--workers=1", keep_all, f"--output={OUTPUT}")
         workers = [await start(host, "worker", f"--name={host.name}-worker") for host in others]
         await run.until(
             lambda: any(event.get("workers") == len(network.hosts) for event in run.events),
