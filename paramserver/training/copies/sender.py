@@ -10,7 +10,7 @@ from pathlib import Path
 
 from paramserver.base import PeerId
 from paramserver.checkpoint import Manifest, RunLog, encode_manifest
-from paramserver.cluster import PeerInfo
+from paramserver.cluster import MemberInfo
 from paramserver.config import RunSpec, is_tunneled
 from paramserver.errors import NotReady, ParamserverError, RequestFailed, TryAgain
 from paramserver.training.context import PeerContext
@@ -76,7 +76,7 @@ class CopySender:
             return self._place
         raise NotReady(reason)
 
-    async def _send(self, manifest: Manifest, holder: PeerInfo) -> str:
+    async def _send(self, manifest: Manifest, holder: MemberInfo) -> str:
         self._number += 1
         self._holders.add(holder.name)
         pool = self._peer.blob_pool

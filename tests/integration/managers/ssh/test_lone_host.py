@@ -7,8 +7,8 @@ import pytest
 
 from tests.harness.managers.contract import START_TIMEOUT
 from tests.harness.managers.machine import Machine
-from tests.harness.managers.ssh_runs import MODELS, OPTIONS, Lab, open_lab
-from tests.harness.process import WITH_SPARES, Running, run
+from tests.harness.managers.ssh_runs import MODELS, OPTIONS, Lab, open_lab, release
+from tests.harness.process import SLOW_WORKERS, WITH_SPARES, Running, run
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -19,18 +19,20 @@ PROGRAMS = {
     "train": ("digits", "--epochs=60", "--set=model.layers=[{units=1500},{units=10}]"),
 }
 SCRIPT = f"""{MODELS["numpy"]}
-import pathlib, time
+import os, time
 for step in run.steps(1500):
     train(step)
-    time.sleep(0.02 * (pathlib.Path.home() / "test/hold").exists())
+    time.sleep(0.3 if os.path.exists(os.getenv("HOLD_FILE", "")) else 0.01)
 """
 
 
-def start(lab: Lab, verb: str, *options: str, hosts: str = "") -> Running:
-    """Start a run whose link is so slow that any host is faster alone."""
+def start(lab: Lab, verb: str, slow: Machine, hosts: str = "") -> Running:
+    """Start a run in which one host has a slow link, and a slow device until it is released."""
     lab.laptop.variables |= WITH_SPARES
     lab.laptop.write({"project/train.py": SCRIPT})
-    lab.hosts[-1].limit_link(SLOW_LINK)
+    slow.limit_link(SLOW_LINK)
+    hold = SLOW_WORKERS | {"HOLD_FILE": f"/home/{slow.user}/test/hold", "HOLD_AFTER": "0"}
+    options = [f"--env={name}={value}" for name, value in hold.items()]
     common = (*OPTIONS, "--output=out", "--set=cluster.recovery_timeout=20")
     return lab.laptop.start(verb, *lab.on_ssh(hosts), *common, *options, *PROGRAMS[verb])
 
@@ -42,25 +44,35 @@ def wait_for_lone_host(lab: Lab, command: Running) -> tuple[Machine, str]:
     return next((host for host in lab.hosts if host.name == name), lab.laptop), place
 
 
-def local_model(directory: Path, verb: str, *options: str) -> bytes:
+def local_model(directory: Path, verb: str) -> bytes:
     """Train on one local peer, and return the model."""
     (directory / "train.py").write_text(SCRIPT)
-    arguments = (verb, *OPTIONS, "--peers=1", "--output=out", *options, *PROGRAMS[verb])
+    arguments = (verb, *OPTIONS, "--peers=1", "--output=out", *PROGRAMS[verb])
     done = run("paramserver", *arguments, cwd=directory, seconds=START_TIMEOUT)
     assert done.returncode == 0, done.stderr
     return (directory / "out/model.safetensors").read_bytes()
 
 
 @pytest.mark.parametrize("verb", PROGRAMS)
-def test_the_spare_finishes_the_run(verb: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_driver", [True, False])
+def test_the_spare_finishes_the_run(verb: str, has_driver: bool, tmp_path: Path) -> None:
     with open_lab(2) as lab:
-        command = start(lab, verb)
-        lone, _ = wait_for_lone_host(lab, command)
+        lone, spare = lab.hosts if has_driver else reversed(lab.hosts)
+        command = start(lab, verb, spare)
+        place = f"on {spare.name}" if has_driver else "on the driver's machine"
+        assert wait_for_lone_host(lab, command) == (lone, place)
         lone.power_off()
-        for host in lab.hosts:
-            (host.home / "test/hold").unlink()
+        release(spare)
         code, result = command.finish(START_TIMEOUT)
         assert (code, result["status"]) == (0, "done")
         assert re.search(r"resuming from .*-step0*[1-9]", command.stderr)
         model = (lab.laptop.project / "out/model.safetensors").read_bytes()
     assert model == local_model(tmp_path, verb)
+
+
+def test_the_users_machine_never_trains_alone() -> None:
+    with open_lab(1) as lab:
+        (host,) = lab.hosts
+        command = start(lab, "run", host, f"localhost,{host.name}")
+        command.wait_until(lambda: "alone: it is your machine" in command.stderr, START_TIMEOUT)
+        assert "only the host of localhost" not in command.stderr

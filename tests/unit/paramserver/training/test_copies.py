@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from paramserver.checkpoint import RunLog, load_latest, open_log
-from paramserver.cluster import PeerInfo
+from paramserver.cluster import MemberInfo
 from paramserver.scheduler.machine import safeguard
 from paramserver.scheduler.machine.handlers import dispatch_shared
 from paramserver.scheduler.machine.report import build_directive
@@ -44,7 +44,7 @@ class World:
         self.error: str | None = None
         self.corrupts = False
         self.members = {
-            name: PeerInfo(name=name, incarnation=1, address=f"{name}:1", roles=[role])
+            name: MemberInfo(name=name, incarnation=1, address=f"{name}:1", roles=[role])
             for name, role in {"a": "shard", "b": "worker", "c": "shard"}.items()
         }
         self._store = CopyStore()
