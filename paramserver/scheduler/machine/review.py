@@ -26,6 +26,7 @@ from paramserver.scheduler.dispatch.balancing import (
 )
 from paramserver.scheduler.dispatch.step import COLD_STEPS
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.safeguard import review_safeguard
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
@@ -51,6 +52,7 @@ def begin_review(run: Run, now: float) -> bool:
     if run.phase is not Phase.TRAIN or now < run.review_due:
         return False
     run.review_due = now + min(INTERVAL_FRACTION * run.seconds(now), MAX_INTERVAL)
+    review_safeguard(run, now)
     return True
 
 

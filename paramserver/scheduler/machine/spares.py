@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from paramserver.scheduler.dispatch.balancing import measured_speeds
 from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.safeguard import lone_hosts
 from paramserver.scheduler.spares.choice import SpareLimits
 from paramserver.scheduler.spares.model import StepModel, WorkerCost
 
@@ -11,8 +12,7 @@ from paramserver.scheduler.spares.model import StepModel, WorkerCost
 def spare_limits(run: Run) -> SpareLimits:
     """Return what the run must keep in use."""
     least = run.spec.min_in_use
-    hosts = frozenset(worker.host for worker in run.workers.enabled)
-    return SpareLimits(workers=least, hosts=min(least, 2), lone_hosts=hosts)
+    return SpareLimits(workers=least, hosts=min(least, 2), lone_hosts=lone_hosts(run))
 
 
 def step_model(run: Run) -> StepModel | None:
