@@ -235,6 +235,16 @@ class Group(Protocol):
     def meets(self) -> bool:
         """True if the workers should make a collective at the end of this step. All agree on it."""
 
+    @property
+    def must_switch(self) -> bool:
+        """True if the workers should call `switch` before a boundary. All agree on it."""
+
+    def switch(self) -> None:
+        """Let the spares leave, and start their scripts again. The main role may move here.
+
+        Call this just before a boundary that a step follows, with the main worker's variables shared.
+        """
+
     def return_files(self) -> None:
         """Wait until the driver has the closed files of the main worker, if this is that worker."""
 
@@ -327,6 +337,7 @@ class LocalGroup:
     merged: Sequence[int] = ()
     settings: Any = None
     meets = False
+    must_switch = False
     joining: Joining | None = None
     out_of_memory_at: int | None = None
 
@@ -376,7 +387,7 @@ class LocalGroup:
 
     join = arrive = confirm = require_main_setup = boundary = at_exit = _ignore
     note_main_code = note_variables_shared = request_meetings = return_files = _ignore
-    require_main_at_end = _ignore
+    require_main_at_end = switch = _ignore
     report_step = report_epoch = report_metrics = report_length = _ignore
     report_cursor = report_seeking = report_inexact = _ignore
 

@@ -125,12 +125,14 @@ class ScriptDirective:
         end: If set, the worker must exit, with this exit code and error.
         grants_main: The answer to `ReportScript.claims_main`, or None if the worker must ask again.
         size_limits: The latest limit of each worker that has run out of memory.
+        is_done: True if the run has succeeded.
     """
 
     accepted: bool = False
     end: ScriptEnd | None = None
     grants_main: bool | None = None
     size_limits: list[SizeLimit] = []  # noqa: RUF012
+    is_done: bool = False
 
 
 @message(7003)

@@ -331,6 +331,20 @@ steps, or as the last boundary of a loop over steps.
 """
 
 
+class Switch(NamedTuple):
+    """Asks a script's members to wait at a boundary, where the scheduler takes the spares out.
+
+    Attributes:
+        number: The generation of the first plan that has announced it.
+        leaving: The spares among the members.
+        successor: The next main worker, if the current one is a spare.
+    """
+
+    number: Increment
+    leaving: list[PeerId]
+    successor: PeerId | None
+
+
 class ReplicaPlan(NamedTuple):
     """The workers of a script, and their roles.
 
@@ -346,6 +360,7 @@ class ReplicaPlan(NamedTuple):
         awaits_main: True if the members must take no further step until there is a main worker.
         main_left_at: The step before which a main worker has last left gracefully, with its work done.
         out_of_memory_at: The step in which a member has last run out of memory after it had trained.
+        switch: If set, the members wait for it at the boundary after the one at which they adopt it.
     """
 
     generation: Increment
@@ -358,6 +373,7 @@ class ReplicaPlan(NamedTuple):
     awaits_main: bool = False
     main_left_at: Increment | None = None
     out_of_memory_at: Increment | None = None
+    switch: Switch | None = None
 
     @property
     def microbatches(self) -> int:
@@ -494,7 +510,7 @@ class ReplicaProgress(NamedTuple):
         longest: The longest time that it has needed for a subtree of microbatches.
         failing: For how long its requests to a reducer have been failing.
         near_driver: True if it is on the driver's host.
-        speed: Its speed, if it has computed since its previous report.
+        speed: Its speed, if it has taken a step since its previous report.
         records: If it is the source, what has happened since its previous report.
         length: The steps and the epochs at which the script's current loops will end, if it says so.
         published: The generation of the plan whose joining workers can now fetch this worker's state.
@@ -516,6 +532,10 @@ class ReplicaProgress(NamedTuple):
             script's code.
         main_gaps: The steps in which it has skipped code that no main worker may have completed.
         not_bit_identical: Why it has found that the run is not bit-identical to others.
+        switch: The number of the last `Switch` for which it has waited, or 0.
+        switch_obstacle: Why it must not start its script again in that switch.
+        delivers_files: False if the files that it would write as the main worker stay on another host.
+        has_main_code: True if its script has code that only the main worker runs.
     """
 
     generation: Increment
@@ -548,6 +568,10 @@ class ReplicaProgress(NamedTuple):
     restart_obstacle: str | None = None
     main_gaps: Annotated[list[tuple[Increment, Increment]], Field(max_length=MAX_GAPS)] = []  # noqa: RUF012
     not_bit_identical: Reasons = []  # noqa: RUF012
+    switch: Increment = 0
+    switch_obstacle: str | None = None
+    delivers_files: bool = True
+    has_main_code: bool = False
 
 
 @message(3008)

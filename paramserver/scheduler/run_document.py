@@ -270,12 +270,15 @@ class FollowDocument(TypedDict):
     error: str | None
 
 
-EvictionCause = Literal["failed", "left", "restarting", "not_admitted", "out_of_memory"]
+EvictionCause = Literal[
+    "failed", "left", "restarting", "switching", "not_admitted", "out_of_memory"
+]
 """Why a worker is no longer in a run.
 
 - "failed": it has died, hung or reported an error, or it depended on a worker that has.
 - "left": it has shut down gracefully.
 - "restarting": it starts its script again, to become the main worker.
+- "switching": it does so to wait as a spare, or to take the main role from one. Nothing has failed.
 - "not_admitted": it has joined a script's run, but does not compute what the others do.
 - "out_of_memory": its script has run out of memory.
 """

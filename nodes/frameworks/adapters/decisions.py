@@ -85,7 +85,7 @@ class Decisions:
         self._budget = Budget()
         self._compares = True
         self._has_differed = False
-        self._depends_on: str | None = None
+        script.main.depends_on = None
 
     def follow(self, label: str, flags: Any) -> Any:
         """Return the main worker's control ``flags``, or the oldest worker's if there is no main one.
@@ -96,7 +96,7 @@ class Decisions:
         checkpoint.
         """
         script = self._script
-        if script.workers.is_alone and self._depends_on is None:
+        if script.workers.is_alone and script.main.depends_on is None:
             return flags
         started = time.thread_time()
         own = _Note(
@@ -104,7 +104,7 @@ class Decisions:
             flags=flags,
             checksum=self._checksum() if self._compares else None,
             has_time=self._budget.allows("callbacks"),
-            depends_on=self._depends_on,
+            depends_on=script.main.depends_on,
         )
         notes = {name: _Note(*note) for name, note in script.exchange(label, tuple(own)).items()}
         if any(note.depends_on not in (None, *notes) for note in notes.values()):
@@ -114,12 +114,12 @@ class Decisions:
         source = max(notes, key=lambda name: notes[name].is_main)  # the oldest worker is the first
         decision = notes[source]
         if decision.checksum is None:
-            self._depends_on = source if self._has_differed else None
+            script.main.depends_on = source if self._has_differed else None
         else:
             if any(note.checksum != decision.checksum for note in notes.values()):
                 self._has_differed = True
                 script.main.share_state(self._owners)
-            self._depends_on = None
+            script.main.depends_on = None
             if (seconds := time.thread_time() - started) > NEGLIGIBLE_SECONDS:
                 self._budget.spend("callbacks", seconds)
         script.main.note_meeting()

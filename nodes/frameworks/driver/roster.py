@@ -128,6 +128,7 @@ class Roster:
         self.turned_away: dict[str, str] = {}
         self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
+        self._is_done = False
         self._speaker: ScriptWorker | None = None
         self._position = SETUP, -1  # of the last line that was shown
         self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
@@ -170,7 +171,9 @@ class Roster:
         worker.gone = worker.gone or report.last or end is not None
         grants_main = self._answer_claim(worker, now) if report.claims_main and not end else None
         limits = list(self._size_limits.values())
-        return ScriptDirective(worker.accepted_at is not None, end, grants_main, limits)
+        return ScriptDirective(
+            worker.accepted_at is not None, end, grants_main, limits, self._is_done
+        )
 
     def _answer_claim(self, worker: ScriptWorker, now: float) -> bool | None:
         """Say whether a worker is to run the main worker's set-up; None while another is running it."""
@@ -413,6 +416,7 @@ class Roster:
     def observe(self, run: RunDocument) -> None:
         """Record the run's step count, and which workers have trained since they were accepted."""
         self._steps = run["steps"]
+        self._is_done = run["status"] == "done"
         # The step in which all workers fail may still be counted, so the next one is the proof.
         self._announce_rejections(self._steps - 1)
         for name, one in self.workers.items():

@@ -47,6 +47,8 @@ class MainWorker:
             skipped. That code would save a model which this worker has not trained.
         in_setup: True from a call of ``prepare`` until the next step.
         private: The names of the variables that stay each worker's own.
+        depends_on: The worker whose callbacks may have newer attributes than this one's, if any.
+        flush_logs: A weak reference to a method that writes what a library's loggers hold in memory.
     """
 
     def __init__(self, group: Group, workers: Workers, state: ScriptState) -> None:
@@ -54,6 +56,8 @@ class MainWorker:
         self.is_repeating = False
         self.in_setup = True
         self.private: set[str] = set()
+        self.depends_on: str | None = None
+        self.flush_logs: Callable[[], Callable[[], None] | None] = lambda: None
         self._has_skipped = self._has_skipped_setup = False
         self._was_read = False  # since the current step began
         self._has_met = False  # in the current step
@@ -144,6 +148,17 @@ class MainWorker:
             started = time.monotonic()  # the further round trip counts too
             self.share_state()
             self._large_budget.spend("large variables", time.monotonic() - started)
+
+    def switch(self) -> None:
+        """Call `Group.switch`, once nothing exists only in the main worker's memory."""
+        flush_logs = self.flush_logs()
+        if flush_logs is not None and self.is_main:
+            flush_logs()
+        self.share_state()
+        survivors = self._workers.exchange("a switch", None)
+        if self.depends_on in survivors:
+            self.depends_on = None
+        self._group.switch()
 
     def barrier(self, label: str, produce: Callable[[], bytes] = bytes) -> bytes:
         """Like `decide`, but also wait until all workers see the files that the main one has closed."""

@@ -452,13 +452,16 @@ class Run:
         """
         if loop.index == loop.length and not self._context.options.saves_after_last_step:
             return
-        is_last = self._is_near_end(loop.length, loop.index) or loop.index == loop.length or until()
+        is_last = self._is_near_end(loop.length, loop.index)
+        ends_loop = not is_last and (loop.index == loop.length or bool(until()))
+        is_last |= ends_loop
         # The code after the loop may fail, so a checkpoint protects what was trained.
         is_worth = self._epochs_left == 1 and (len(loop.position) > 1 or seconds > CHECKPOINT_AFTER)
         self._script.boundary(
             (*loop.position, loop.index),
             "loop_end" if is_last else "step",
             checkpoint=is_last and is_worth,
+            ends_loop=ends_loop,
         )
 
     def _is_near_end(self, length: int | None, index: int) -> bool:

@@ -541,12 +541,17 @@ class Script:
     # Boundaries
 
     def boundary(
-        self, position: Position, place: Place = "step", *, checkpoint: bool = False
+        self,
+        position: Position,
+        place: Place = "step",
+        *,
+        checkpoint: bool = False,
+        ends_loop: bool = False,
     ) -> None:
         """Pass a boundary, at which workers may join or leave, and the state may be saved.
 
         A worker that is catching up loads its saved state if that was saved at ``position``, and
-        trains with the others from then on.
+        trains with the others from then on. ``ends_loop`` says that no step of the loop follows.
         """
         self._position = position
         self._place = place
@@ -558,6 +563,9 @@ class Script:
             if self._needs_checkpoint and place != "epoch_start":
                 checkpoint = True
                 self._needs_checkpoint = False
+            # A successor has skipped the last step's code, so a step must come before any barrier.
+            if self.group.must_switch and place in ("step", "loop_end") and not ends_loop:
+                self.main.switch()
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)
         elif position == self.target and self.joining is None:
             self._arrive()

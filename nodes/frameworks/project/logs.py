@@ -30,7 +30,8 @@ _TEXT_NAMES = re.compile(
 )
 
 
-def _has_events(path: str) -> bool:
+def has_events(path: str) -> bool:
+    """Return True for a file of TensorBoard, which gives each writer's file a new name."""
     return ".tfevents." in os.path.basename(path)
 
 
@@ -38,7 +39,7 @@ def is_log(path: str) -> bool:
     """Return True for TensorBoard's events, for JSON lines, and for text with the name of a log."""
     is_json = path.endswith(".json")
     if not (is_json or _TEXT_NAMES.fullmatch(os.path.basename(path))):
-        return _has_events(path)
+        return has_events(path)
     with open(path, "rb") as file:
         head = file.read(SAMPLE_BYTES)
     if is_json:
@@ -95,7 +96,7 @@ class FollowedLog(NamedTuple):
             version = self.version
             offset = self.offset
             end = status.st_size
-            if is_open and not _has_events(path):
+            if is_open and not has_events(path):
                 end = _line_start(file, end)
             if offset == 0 or _checksum(file, offset) != self.checksum:
                 version = self.inherited

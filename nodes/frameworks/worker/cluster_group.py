@@ -24,6 +24,7 @@ from nodes.frameworks.group import Cursor, Joining, Place, SaveState
 from nodes.frameworks.messages import SETUP
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.joining import ClusterJoining
+from nodes.frameworks.worker.open_files import flush_open_files
 from nodes.frameworks.worker.peer import WorkerPeer
 from paramserver.base import Floats, Span
 from paramserver.config import Keys, RowBlock, Rows
@@ -203,6 +204,28 @@ class ClusterGroup:
     def meets(self) -> bool:
         """See `Group.meets`."""
         return self._replica.main_role.meets
+
+    @property
+    def must_switch(self) -> bool:
+        """See `Group.must_switch`."""
+        return self._replica.must_switch
+
+    def switch(self) -> None:
+        """See `Group.switch`."""
+        worker = self._worker
+        was_main = self.is_main
+        obstacle = None
+        if self._replica.restarts_in_switch:
+            in_place = worker.project.copy is None
+            if was_main or in_place:  # no other worker's files are kept
+                obstacle = flush_open_files(in_place=in_place)
+            obstacle = obstacle or self.code.describe_edit()
+            if was_main:
+                self.return_files()
+                self._call(worker.send_output)
+        self._call(partial(self._replica.switch, obstacle))
+        if self.is_main != was_main:  # the driver must know before a new script claims the role
+            self._call(worker.send_output)
 
     def return_files(self) -> None:
         """See `Group.return_files`."""
@@ -385,6 +408,8 @@ class ClusterGroup:
                 value = await work()
                 await worker.follow_role()
                 result.set_result(value)
+            except TryAgain as error:
+                result.set_exception(await worker.explain_end(error))
             except Exception as error:
                 result.set_exception(error)
 

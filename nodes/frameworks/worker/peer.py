@@ -264,6 +264,7 @@ class WorkerPeer:
         self._restarter.run, self._role.scope = setup.run, WorkerScope(SCRIPT_TASK, setup.run)
         self.settings = ScriptConfig.model_validate_json(setup.settings)
         self.files = WorkerFiles(setup, peer.me.name)
+        self.standing.delivers_files = self.files.shared or not self._membership.by_hand
         self.project.connect(ProjectClient(self._link.request))
         if self.project.copy is not None:  # a new copy lacks what `host_first` has prepared
             self.files.lock = self.project.copy.folder / self.files.lock.name
@@ -373,7 +374,19 @@ class WorkerPeer:
         return directive
 
     async def _watch(self, replica: ScriptReplica) -> None:
-        self.on_replica_end(await replica.ended())
+        self.on_replica_end(await self.explain_end(await replica.ended()))
+
+    async def explain_end(self, reason: ParamserverError) -> ParamserverError:
+        """Return why the replica has ended, which is ``reason`` unless the run has in fact succeeded.
+
+        A run leaves the cluster as soon as it is done. A worker that asks the scheduler a moment later
+        learns only that the attempt is over, so it asks the driver before it starts its script again.
+        """
+        if isinstance(reason, TryAgain) and self._replica is not None and self._replica.is_at_end:
+            with contextlib.suppress(ParamserverError):
+                if (await self._send(None)).is_done:
+                    return RunEnded(f"run {self._link.run} is done", status="done")
+        return reason
 
     async def _drain(self, peer: Peer, end: ScriptEnd) -> None:
         await peer.drain()

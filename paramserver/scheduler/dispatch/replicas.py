@@ -14,7 +14,7 @@ from paramserver.scheduler.advice import microbatches_option
 from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.dispatch.microbatches import fit_microbatches
 from paramserver.scheduler.dispatch.previews import Previews
-from paramserver.scheduler.messages import Place, Readiness, ReplicaPlan, ReplicaProgress
+from paramserver.scheduler.messages import Place, Readiness, ReplicaPlan, ReplicaProgress, Switch
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer
 from paramserver.scheduler.state.workers import Workers
@@ -43,6 +43,23 @@ class Vacancy:
 
 
 @dataclass
+class Handover:
+    """The move of the main role from a spare to a worker that starts its script again to take it.
+
+    Attributes:
+        predecessor: The spare, which stays a member until the successor is confirmed.
+        successor: The successor's name.
+        since: The time at which the successor was told to start again.
+        heard_at: The time of its last heartbeat while it starts.
+    """
+
+    predecessor: Peer
+    successor: str
+    since: float
+    heard_at: float
+
+
+@dataclass
 class Replicas:
     """The scheduler's record of a script's workers: which of them take part, and in which roles.
 
@@ -59,11 +76,15 @@ class Replicas:
         behind: The names of the workers that could not catch up within an epoch, until they join.
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
         vacancy: The search for a main worker, if there is one.
+        switch: See `ReplicaPlan`.
+        handover: The handover that is in progress, if any.
+        appointed: The member to which the next plan gives the main role, because of a switch.
+        required_until: The members that could not be set aside, each with the time of the next try.
         main_left_at: See `ReplicaPlan`.
         out_of_memory_at: See `ReplicaPlan`.
         examples: The most examples that a step has had; 0 until the first step.
         max_microbatches: The most microbatches into which the script would divide such a step.
-        disabled: The names of the workers that were disabled when the plan was made.
+        unused: The names of the workers that were disabled or spares when the plan was made.
         lost: True if the attempt has failed in a way that the next attempt repairs.
     """
 
@@ -78,11 +99,15 @@ class Replicas:
     behind: list[str] = field(default_factory=list)
     has_rejected: bool = False
     vacancy: Vacancy | None = None
+    switch: Switch | None = None
+    handover: Handover | None = None
+    appointed: Peer | None = None
+    required_until: dict[Peer, float] = field(default_factory=dict)
     main_left_at: int | None = None
     out_of_memory_at: int | None = None
     examples: int = 0
     max_microbatches: int = MAX_TABLE_MICROBATCHES
-    disabled: list[str] = field(default_factory=list)
+    unused: list[str] = field(default_factory=list)
     lost: bool = False
 
     @property
@@ -115,6 +140,7 @@ class Replicas:
         del self.progress[peer]
         self.starts.pop(peer, None)
         self.newcomers.pop(peer, None)
+        self.required_until.pop(peer, None)
         self.previews.assigned.pop(peer, None)
 
     def found(self, founder: PeerId, microbatches: int) -> None:
@@ -154,13 +180,15 @@ class Replicas:
         The members wait for every worker in the plan, so a worker enters it only once it is ready.
         There are two exceptions: the workers of an attempt that ``is_starting``, and the successor of
         a lost main worker. A worker that can join only at the start of an epoch is listed in `deferred`
-        until the others wait there.
+        until the others wait there. A spare enters only as such a successor.
         """
         assert self.plan is not None
         members = [peer for peer in self.plan.members if peer in workers.active]
         deferred = []
         # The order of the members is the order in which they succeed a lost main worker.
         for peer in sorted(self.outside, key=lambda one: workers.active[one].is_tunneled):
+            if peer.name in workers.spares and not self._needs_successor(members):
+                continue
             readiness = self._readiness(peer, members, is_starting=is_starting)
             if readiness is None:
                 continue
@@ -180,6 +208,8 @@ class Replicas:
     ) -> Readiness | None:
         """Return where a worker outside the plan may join ``members``, or None if it may not yet."""
         progress = self.progress[peer]
+        if self.handover is not None and peer.name != self.handover.successor:
+            return None
         is_at_prepare = peer not in self.previews.assigned
         if self._needs_successor(members):
             # A worker with a preview has begun its set-up as an ordinary worker.
@@ -193,19 +223,25 @@ class Replicas:
     def _needs_successor(self, members: list[PeerId]) -> bool:
         """Return True if none of ``members`` can be the main worker; see `choose_main`."""
         assert self.plan is not None
+        if self.handover is not None:
+            return all(peer.name != self.handover.successor for peer in members)
+        if self.appointed is not None:
+            return False
         return all(
             self.progress[peer].skipped_setup
             for peer in members
             if peer in (self.plan.main, members[0]) or peer not in self.starts
         )
 
-    def update_previews(self, *, resumed: bool) -> bool:
+    def update_previews(self, workers: Workers, *, resumed: bool) -> bool:
         """Provide previews for the workers that stay outside the plan; return True on any change."""
         assert self.plan is not None
         wanted = {
             peer: self.progress[peer].wanted_preview
             for peer in self.outside
-            if self.progress[peer].wanted_preview and peer not in self.deferred
+            if self.progress[peer].wanted_preview
+            and peer not in self.deferred
+            and peer.name not in workers.spares
         }
         source = self.plan.source or self.plan.members[0]
         return self.previews.update(wanted, source, resumed=resumed)
@@ -218,6 +254,7 @@ class Replicas:
         hold: Place | None = "epoch_start" if self.deferred else None
         source = main if main in self.confirmed else members[0]
         restarting = None
+        waits_for_main |= self.handover is not None
         if main is None and self.vacancy is not None:
             restarting = self.vacancy.survivor
             if self.vacancy.is_given_up or restarting == source:
@@ -233,6 +270,7 @@ class Replicas:
             hold=hold,
             restarting=restarting,
             awaits_main=main is None and waits_for_main,
+            switch=self.switch,
             main_left_at=self.main_left_at,
             out_of_memory_at=self.out_of_memory_at,
         )
@@ -249,9 +287,10 @@ class Replicas:
         """Make a new plan if the workers or their roles have changed; return True if so."""
         assert self.plan is not None
         draft = self._assign_roles(members, main, waits_for_main=waits_for_main)
-        if draft == self.plan and self.disabled == sorted(workers.disabled):
+        unused = sorted({*workers.disabled, *workers.spares})
+        if draft == self.plan and self.unused == unused:
             return False
-        self.disabled = sorted(workers.disabled)
+        self.unused = unused
         self.publish(draft, self.fitting_microbatches(members, workers, now), workers, now)
         return True
 
@@ -296,6 +335,7 @@ class Replicas:
 
 
 def _usable(members: list[PeerId], workers: Workers) -> list[Worker]:
-    """Return the members that may get microbatches: the enabled ones, or else all."""
+    """Return the members that may get microbatches: those in use, the enabled ones, or else all."""
     everyone = [workers.active[peer] for peer in members if peer in workers.active]
-    return [worker for worker in everyone if not workers.is_disabled(worker)] or everyone
+    enabled = [worker for worker in everyone if not workers.is_disabled(worker)]
+    return [worker for worker in enabled if not workers.is_spare(worker)] or enabled or everyone

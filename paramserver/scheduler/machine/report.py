@@ -72,6 +72,7 @@ def describe(run: Run, now: float) -> RunDocument:
     training = _phase(run) in (Phase.TRAIN, Phase.VALIDATE) or not statistics.last_epoch.examples
     active = {peer.name for peer in run.workers.active}
     evicted = {p.name: why for p, why in run.workers.evicted.items() if p.name not in active}
+    evicted = {name: why for name, why in evicted.items() if why.cause != "switching"}
     return {
         "run": run.spec.name,
         "attempt": run.spec.attempt,

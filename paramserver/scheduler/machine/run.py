@@ -191,6 +191,11 @@ class Run(ABC):
         self.reschedule()
 
     @property
+    def required_workers(self) -> frozenset[str]:
+        """The names of the workers that cannot be set aside at present."""
+        return frozenset()
+
+    @property
     def is_switching(self) -> bool:
         """True while workers or their data are on the move, so that steps are not typical."""
         return self.is_moving

@@ -168,6 +168,8 @@ class Workers:
 
     def eviction_error(self, peer: PeerId) -> Evicted:
         """Return the error to send to an evicted worker: `Banned` if the worker was at fault."""
+        if self.has_left_for(peer, "switching"):
+            return Evicted(f"{peer.name} pauses in run {self.spec.name} ({self.evicted[peer]})")
         text = f"{peer.name} was evicted from run {self.spec.name} ({self.evicted[peer]})"
         return Banned(f"{text}: restart it to rejoin") if peer in self.banned else Evicted(text)
 
@@ -187,7 +189,9 @@ class Workers:
         self.preparing = self.live_preparations(now)
         state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
         state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
-        if (elapsed := now - state.first_seen) >= state.notice_after:
+        if (
+            elapsed := now - state.first_seen
+        ) >= state.notice_after and peer.name not in self.spares:
             state.notice_after = 2 * elapsed
             reason = f"{state.activity} ({elapsed:.0f} s so far)"
             self.journal.record_worker("preparing", peer.name, now, reason)
@@ -207,8 +211,16 @@ class Workers:
         name = worker.id.name
         self.hosts[name] = worker.host
         self.preparing.pop(name, None)
-        rejoined = any(other.name == name for other in self.evicted)
-        self.journal.record_worker("recovered" if rejoined else "joined", name, worker.joined_at)
+        if not self._is_switching(name):
+            rejoined = any(other.name == name for other in self.evicted)
+            self.journal.record_worker(
+                "recovered" if rejoined else "joined", name, worker.joined_at
+            )
+
+    def _is_switching(self, name: str) -> bool:
+        """Return True if the worker ``name`` has last left in a switch, so its return is no news."""
+        causes = [why.cause for peer, why in self.evicted.items() if peer.name == name]
+        return causes[-1:] == ["switching"]
 
     def remove(self, peer: PeerId, eviction: Eviction, now: float, *, ban: bool) -> Worker | None:
         """Remove a worker from the active workers, record why, and return its record.
@@ -223,7 +235,7 @@ class Workers:
                 self.journal.record_worker("left", peer.name, now)
             elif eviction.cause == "not_admitted":
                 self.journal.record_worker("rejected", peer.name, now, eviction.reason)
-            else:
+            elif eviction.cause != "switching":
                 self.journal.record_worker("evicted", peer.name, now, eviction.reason)
             if ban:
                 self.banned.add(peer)

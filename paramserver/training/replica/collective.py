@@ -29,6 +29,7 @@ import numpy as np
 import xxhash
 
 from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, pluralize
+from paramserver.config import ScriptRunSpec
 from paramserver.errors import BadMessage, UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
 from paramserver.scheduler.messages import CheckIn, ReplicaPlan, RoleNote
@@ -90,6 +91,14 @@ class Call(NamedTuple):
     dtypes: tuple[FloatType, ...]
     note: bytes
     role: RoleNote
+
+    def payload(self, spec: ScriptRunSpec, *, is_compressible: bool) -> int:
+        """Return about how many bytes the total of the arrays would have on the network."""
+        lossy = spec.compression
+        if is_compressible and lossy is not None and any(self.sizes):
+            return payload_size(Codec(lossy.codec, lossy.density), sum(self.sizes))
+        arrays = zip(self.sizes, self.dtypes, strict=True)
+        return sum(size * (4 if dtype == "float32" else 2) for size, dtype in arrays)
 
 
 class _Contribution(NamedTuple):

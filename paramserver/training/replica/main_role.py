@@ -26,7 +26,7 @@ class MainRole:
     def __init__(self, session: Session, plan: ReplicaPlan) -> None:
         self._session = session
         self._skipped = SkippedCode(plan.main)
-        self._has_main_code = False
+        self._has_returned_all = False  # until the next check-in
         self._is_new = plan.main != session.me  # until the first collective
         self._wants_meetings = False
         self.meets = False
@@ -36,7 +36,7 @@ class MainRole:
 
     def request_meetings(self) -> None:
         """Ask the workers to meet after each step, unless the run prefers speed."""
-        self._has_main_code = True
+        self._session.standing.has_main_code = True
         self._wants_meetings = self._session.spec.waits_for_main
 
     def note_code(self, *, has_variables: bool = False) -> None:
@@ -44,7 +44,7 @@ class MainRole:
 
         ``has_variables`` says that the other workers need the variables that this code may change.
         """
-        self._has_main_code = True
+        self._session.standing.has_main_code = True
         # Without a meeting, the others would pass this code before they learn of a loss.
         if self.is_at_step_start:
             self.request_meetings()
@@ -60,13 +60,20 @@ class MainRole:
         """Record that the driver has the files which this main worker has closed before ``step``."""
         self._returned_before = step
 
+    def note_all_files_returned(self) -> None:
+        """Record that the driver has all files that precede this worker's next collective."""
+        self._has_returned_all = True
+
     def check_in(self, *, leaving: bool) -> RoleNote:
         """Return this worker's note for the collective that it begins."""
         self.is_at_step_start = False
         self._skipped.check_in()
         is_main = self._session.acts_as_main
         announces = is_main and leaving and self.meets
-        returned_before = self._returned_before if self._has_main_code else None
+        returned_before = self._returned_before if self._session.standing.has_main_code else None
+        if self._has_returned_all:
+            returned_before = None
+            self._has_returned_all = False
         return RoleNote(is_main, returned_before, announces, self._wants_meetings)
 
     def receive(self, notes: Mapping[PeerId, RoleNote], main: PeerId | None) -> None:

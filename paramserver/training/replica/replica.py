@@ -79,6 +79,7 @@ class ScriptReplica:
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
             If `has_preview` is true, it is only a preview, and `await_state` returns the state.
         joins: Fetches and offers previews.
+        is_at_end: True once the script has called `end`.
         main_role: Keeps account of the code that only the main worker runs.
     """
 
@@ -89,6 +90,7 @@ class ScriptReplica:
         self.spec = session.spec
         self.start = preview
         self.joins = joins
+        self.is_at_end = False
         self._session = session
         self._store = store
         self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
@@ -108,6 +110,7 @@ class ScriptReplica:
         self._checkpoint_step: int | None = None  # of the last checkpoint, once it is published
         self._closing_step: int | None = None  # of the last boundary, if it asked for a checkpoint
         self._is_stopping = False
+        self._asked_at = 0.0  # when the script was last asked to save its state
         session.spawn(self._stop_between_boundaries())
         if joins.start is not None:
             self._enter(joins.start)
@@ -281,11 +284,48 @@ class ScriptReplica:
         self.main_role.is_at_step_start = place == "step"
         self._closing_step = session.step if checkpoint else None
         is_busy = self._publishing is not None or session.clock() < self._retry_at
+        # A new main worker is about to become the source. Only it can vouch for its latest files.
+        is_busy |= self._plan.main not in (None, self._plan.source)
         is_due = session.state.checkpoint > self._checkpoint and not is_busy
         checkpoint = (checkpoint or is_due) and place != "epoch_start"
         if not session.is_source or not (admitting or checkpoint):
             return False
         return await self._ask_to_save(_Purpose(admitting, checkpoint, place=place))
+
+    @property
+    def must_switch(self) -> bool:
+        """True if the workers must call `switch` before a boundary. All of them agree on it."""
+        return self._plan.switch is not None
+
+    @property
+    def restarts_in_switch(self) -> bool:
+        """True if that switch would make this worker start its script again."""
+        switch = self._plan.switch
+        assert switch is not None
+        if self.me == switch.successor:
+            return self._session.standing.skipped_setup
+        return self.me in switch.leaving
+
+    async def switch(self, obstacle: str | None) -> None:
+        """Wait while the scheduler takes the spares out. This raises `TryAgain` in each of those.
+
+        If the main worker `restarts_in_switch`, it must have returned its files. ``obstacle`` says why
+        this worker must not restart.
+        """
+        session = self._session
+        switch = self._plan.switch
+        assert switch is not None
+        if switch.successor is not None:
+            await self._flush_as_source()
+        if self.restarts_in_switch:
+            self.main_role.note_all_files_returned()
+        await self._meet("the start of a switch")  # which shows that the main worker leaves no gap
+        session.switch = switch.number
+        session.switch_obstacle = obstacle
+        session.set_activity("waiting")
+        session.report_soon()
+        await session.until(lambda: session.latest.switch != switch)
+        await self._meet("the end of a switch")  # so that all adopt its result at this boundary
 
     async def _settle_plan(self, place: Place) -> Outcome | None:
         """Wait until the agreed plan may be adopted here, or return how this worker must end here.
@@ -393,6 +433,7 @@ class ScriptReplica:
             await self._session.until(lambda: self._publishing is None)
         await self._session.until(lambda: not self._is_stopping)
         self._purpose = purpose
+        self._asked_at = self._session.clock()
         if purpose.checkpoint:
             self._checkpoint_step = None
         return True
@@ -428,6 +469,7 @@ class ScriptReplica:
                 If all survivors say so, the loss of the main worker needs no further attempt.
         """
         session = self._session
+        self.is_at_end = True
         await self._flush_as_source()
         note = b"needs main" if needs_main else b""
         result = await self._meet(END_LABEL, b"main" if self._was_main else note)
@@ -468,6 +510,7 @@ class ScriptReplica:
         """
         session = self._session
         purpose = self._purpose
+        session.costs.seconds -= session.clock() - self._asked_at  # any other source would save too
         state = SavedState(file, session.step, purpose.checkpoint, purpose.outcome)
         self._report_logged()
         # A worker that gets this state does not know what was skipped before. A worker has skipped
@@ -565,6 +608,7 @@ class ScriptReplica:
         role = self.main_role.check_in(leaving=self._leaving)
         dtypes = dtypes or ["float32" for _ in sizes]
         call = Call(session.collective, label, parts, tuple(sizes), tuple(dtypes), note, role)
+        session.costs.payload += call.payload(self.spec, is_compressible=bool(stream))
         residual = self._residual(stream, call.sizes) if stream else None
         shares = self._shares(parts)
         self._current = Collective(

@@ -37,8 +37,10 @@ from paramserver.scheduler.messages import (
     ReplicaPlan,
     ReplicaProgress,
     ScriptRecord,
+    Speed,
 )
 from paramserver.training.context import PeerContext
+from paramserver.training.replica.costs import StepCosts
 from paramserver.training.replica.standing import Standing
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.speed import SpeedMeter
@@ -66,6 +68,7 @@ class Session:
         standing: What this process knows about its admission.
         source: The source on which the workers have agreed; see `is_source`.
         holding: The place at which this worker waits for a new plan, if it does.
+        switch: See `ReplicaProgress`, as for ``switch_obstacle``.
         has_preview: True from this worker's first preview until it has the members' state.
         wanted_preview: See `ReplicaProgress`, as for ``readiness`` and ``cursor``.
         generation: The generation of the plan that this worker has adopted.
@@ -89,6 +92,9 @@ class Session:
     ) -> None:
         self.peer, self.spec, self.me = peer, spec, me
         self.changes, self.clock, self.meter = Notifier(), precise_clock(), SpeedMeter()
+        self.costs = StepCosts()
+        self._speed: Speed | None = None  # as of the last microbatch
+        self._has_stepped = False  # since the last report
         self.state = PlanState()
         self.latest = ReplicaPlan(0, [], [])
         self.error: ParamserverError | None = None
@@ -96,6 +102,8 @@ class Session:
         self.standing = standing
         self.source: PeerId | None = None
         self.holding: Place | None = None
+        self.switch = 0
+        self.switch_obstacle: str | None = None
         self.has_preview = False
         self.wanted_preview = 1
         self.readiness: Readiness | None = None
@@ -267,6 +275,7 @@ class Session:
             self._step_seconds += seconds if examples else 0.0
             self._step_examples += examples
         elif before == "script":
+            self.costs.seconds += seconds
             self._longest_in_script = max(self._longest_in_script, seconds)
         elif before == "waiting":
             if self._step_examples and activity == "script":
@@ -295,6 +304,9 @@ class Session:
         self.step, now = step + 1, self.clock()
         self.meter.start_microbatch(self._step_examples, 0, now - self._step_seconds)
         self.meter.end_microbatch(now, typical=True)
+        self.costs.seconds -= seconds
+        self.costs.end_step(now)
+        self._has_stepped = True
         self._examples += self._step_examples
         self._step_examples, self._step_seconds = 0, 0.0
 
@@ -380,6 +392,14 @@ class Session:
                     lambda: self._requested > self._flushed or self._has_records(), interval - pause
                 )
 
+    def _pop_speed(self) -> Speed | None:
+        """Return the speed if a step has ended since the last call, even one without a share."""
+        if not self._has_stepped:
+            return None
+        self._has_stepped = False
+        self._speed = self.meter.pop_speed() or self._speed or Speed(warm=False)
+        return self.costs.add_to(self._speed)
+
     def _progress(self) -> ReplicaProgress:
         now, news, self.news = self.clock(), self.news, {}
         since, self._reporter.pending.transient_error = min(
@@ -398,7 +418,7 @@ class Session:
             longest=self._longest,
             failing=max(now - since, 0.0),
             near_driver=driver.address.rpartition(":")[0] == host if driver else False,
-            speed=self.meter.pop_speed(),
+            speed=self._pop_speed(),
             records=pop_records(self.records) if self.is_source else [],
             longest_in_script=self._longest_in_script,
             confirmed=self.standing.is_confirmed,
@@ -410,6 +430,10 @@ class Session:
             skipped_setup=self.standing.skipped_setup,
             main_gaps=self.main_gaps,
             not_bit_identical=self.not_bit_identical[:MAX_REASONS],
+            switch=self.switch,
+            switch_obstacle=self.switch_obstacle,
+            delivers_files=self.standing.delivers_files,
+            has_main_code=self.standing.has_main_code,
             **news,
         )
 

@@ -20,6 +20,7 @@ class Standing:
             attempt's first worker has run.
         is_confirmed: True once it has shown that it agrees with the older workers.
         skipped_setup: True if it has skipped set-up code that only the main worker runs.
+        has_main_code: See `ReplicaProgress`, as for ``delivers_files``.
         rejection: What becomes of the worker, if it was not admitted.
     """
 
@@ -28,6 +29,8 @@ class Standing:
     joined_at: Place | None = None
     is_confirmed: bool = False
     skipped_setup: bool = False
+    has_main_code: bool = False
+    delivers_files: bool = True
     rejection: Rejection | None = None
 
     def confirm(self) -> None:

@@ -9,6 +9,7 @@ except ``training_step``, which runs once for each of a worker's microbatches.
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -96,9 +97,14 @@ class Fit:
         self.steps = LightningSteps(trainer, self.run, reduction, hooks_use_batch=hooks_use_batch)
         callbacks = [one for one in trainer.callbacks if not hooks.is_from_lightning(type(one))]
         self._decisions = Decisions(self._script, [self._module, *callbacks])
+        self._script.main.flush_logs = weakref.WeakMethod(self._flush_logs)
         continue_directories(self._script, internals.root_directories(trainer))
         directories = internals.get_directories(trainer)
         internals.set_directories(trainer, *self._script.from_main("the logs' place", directories))
+
+    def _flush_logs(self) -> None:
+        for logger in self._trainer.loggers:
+            logger.save()
 
     def _attributes(self) -> Iterator[Attributes]:
         """Yield the attributes of all that has hooks."""

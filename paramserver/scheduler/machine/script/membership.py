@@ -13,7 +13,7 @@ from paramserver.base import STRAGGLER_FACTOR, PeerId
 from paramserver.config import Phase
 from paramserver.errors import SlicesLost, UserError, WorkersOutOfMemory
 from paramserver.scheduler.dispatch.replicas import PATIENCE
-from paramserver.scheduler.machine.script import succession
+from paramserver.scheduler.machine.script import succession, switching
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import (
@@ -204,6 +204,7 @@ def follow_workers(run: ScriptRun, now: float) -> None:
     assert group.plan is not None
     oldest = group.plan.members[0]
     _evict_dependents(run, group.plan, now)
+    switching.follow_spares(run, now)
     for peer in [peer for peer in group.progress if peer not in workers.active]:
         group.forget(peer)
     if group.starts:
@@ -213,7 +214,7 @@ def follow_workers(run: ScriptRun, now: float) -> None:
             run.revision += 1
         if group.admit():
             run.revision += 1
-        if group.update_previews(resumed=run.spec.resumed):
+        if group.update_previews(workers, resumed=run.spec.resumed):
             run.revision += 1
     elif run.stop_reason is not None:
         run.finish("stopped", now)
@@ -270,7 +271,9 @@ def _choose_founder(run: ScriptRun, arrived: list[Worker], now: float) -> Worker
     preferred = [worker for worker in able if not progress[worker.id].is_deferred]
     if not preferred:
         since = arrived[0].joined_at
-        may_come = now - max(since, run.workers.last_preparing) < spec.recovery_timeout
+        # A worker that has only skipped the set-up loses nothing if it starts again.
+        patience = spec.recovery_timeout if able else min(spec.timeout, spec.recovery_timeout)
+        may_come = now - max(since, run.workers.last_preparing) < patience
         if may_come and now - since < PATIENCE * spec.recovery_timeout:
             return None
     if not able:

@@ -65,6 +65,21 @@ class ScriptRun(Run):
             return self.microbatches
         return self.replicas.max_microbatches
 
+    @property
+    def is_switching(self) -> bool:
+        """See `Run.is_switching`. A worker that waits for the next epoch has not returned yet."""
+        group = self.replicas
+        if super().is_switching or group.handover is not None or group.lacks_main:
+            return True
+        in_use = {peer for peer in self.workers.active if peer.name not in self.workers.spares}
+        return bool(group.joiners or group.newcomers) or in_use != set(group.starts)
+
+    @property
+    def required_workers(self) -> frozenset[str]:
+        """See `Run.required_workers`."""
+        required = self.replicas.required_until
+        return frozenset(peer.name for peer, until in required.items() if self.time < until)
+
     def details(self) -> Details:
         """Return the part of the status that is specific to a script's run."""
         reasons = list(self.not_bit_identical)

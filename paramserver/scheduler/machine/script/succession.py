@@ -32,14 +32,19 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
     """
     group = run.replicas
     assert group.plan is not None
-    previous = group.plan.main
+    if group.handover is not None:
+        return next((peer for peer in members if peer.name == group.handover.successor), None)
+    previous = group.appointed or group.plan.main
+    group.appointed = None
     if previous in members and not group.progress[previous].skipped_setup:
         if previous in group.confirmed:
             group.vacancy = None
         return previous
     if not group.progress[members[0]].skipped_setup:
         return members[0]
-    if previous is not None:
+    if previous is None and group.vacancy is None:  # the predecessor of a handover was lost
+        _record_loss(run, now)
+    elif previous is not None:
         _record_loss(run, now, is_failure=not run.workers.has_left_for(previous, "out_of_memory"))
     for peer in members:
         if peer not in group.starts and not group.progress[peer].skipped_setup:
@@ -95,12 +100,17 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
     # A replacement announces itself within seconds, long before its script has started. If none has,
     # its host is probably gone. Only the decision to stop the run deserves a longer wait.
     silence = now - max(vacancy.since, run.workers.last_preparing)
+    stateless = list(group.previews.assigned) or [
+        peer
+        for peer in group.outside
+        if peer.name in run.workers.spares and group.progress[peer].skipped_setup
+    ]
     if vacancy.survivor is not None:
         if silence > spec.recovery_timeout:
             _record_loss(run, now)
-    elif group.previews.assigned:  # unlike a survivor, such a worker has no state to give up
+    elif stateless:  # unlike a survivor, such a worker has nothing to give up
         if silence > min(spec.timeout, spec.recovery_timeout):
-            run.evict(list(group.previews.assigned)[-1], RESTARTING, now, cause="restarting")
+            run.evict(stateless[-1], RESTARTING, now, cause="restarting")
             vacancy.since = now
     elif _may_restart_survivor(run, vacancy):
         if silence > min(spec.timeout, spec.recovery_timeout):

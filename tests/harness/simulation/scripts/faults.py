@@ -12,6 +12,7 @@ from paramserver.shard.reducer.messages import AwaitTotal
 from paramserver.training.replica.replica import ScriptReplica
 from tests.harness.simulation.loop import Process
 from tests.harness.simulation.scripts.deposition import Deposition
+from tests.harness.simulation.scripts.scenario import MAIN, OTHERS
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ class Triggers:
         self._scenario = run.scenario
         self._fabric = run.cluster.fabric
         self._rolled_back: tuple[int, int] | None = None  # the session and the attempt
+        self._spares = list(run.scenario.spares)
         self._withheld: tuple[str, str] | None = None
 
     def build_firewall(self) -> None:
@@ -72,14 +74,28 @@ class Triggers:
         return attempt == self._rolled_back
 
     def before_step(self, worker: WorkerProcess, step: int) -> None:
-        """Kill or freeze the main worker."""
+        """Change the spares, and kill or freeze the main worker."""
         assert worker.replica is not None
+        while self._spares and self._spares[0][0] <= step:
+            self._set_spares(self._spares.pop(0)[1])
         scenario = self._scenario
         is_main = worker.replica.is_main
         if is_main and step == scenario.kills_main_in and self._is_first("killed main workers"):
             self._run.crash(worker.name, seconds=scenario.replaced_after)
         if is_main and step == scenario.deposes_main_in and self._is_first("frozen main workers"):
             Deposition(self._run, worker)
+
+    def _set_spares(self, chosen: tuple[str, ...]) -> None:
+        """Stand in for the policy. The scheduler acts on the new spares after its next event."""
+        state = self._run.scheduler_state
+        if state is None or state.replicas.plan is None:
+            return
+        spares = {}
+        for peer in state.workers.active:
+            role = MAIN if peer == state.replicas.plan.main else OTHERS
+            if peer.name in chosen or role in chosen:
+                spares[peer.name] = "the simulation has chosen it"
+        state.set_spares(spares, state.time)
 
     def at_end(self, worker: WorkerProcess) -> None:
         """Kill the main worker in the code that only it runs after the last step."""

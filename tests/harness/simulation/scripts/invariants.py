@@ -56,6 +56,8 @@ class ScriptInvariants:
     def after_boundary(self, worker: WorkerProcess, place: Place) -> None:
         """Check that no worker trains on once it has agreed that the main worker's role is vacant."""
         assert worker.replica is not None
+        if not worker.replica.is_main:  # the role returns after a handover that has failed
+            self._terms.pop(worker, None)
         must_wait = self._scenario.waits_for_main and place != "epoch_start"
         if must_wait and worker.replica._plan.main is None:
             self._fail(f"{worker.name} trains on without a main worker")

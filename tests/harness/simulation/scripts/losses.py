@@ -69,7 +69,11 @@ class HostLosses:
         processes = [peer.current for peer in run.peers if isinstance(peer, LaunchedWorker)]
         workers = [one for one in processes if one is not None and one.is_alive]
         survivors = [
-            one for one in workers if one.name not in names and one.peer.standing.is_confirmed
+            one
+            for one in workers
+            if one.name not in names
+            and one.peer.standing.is_confirmed
+            and not self._is_switching(one)
         ]
         self._survivors = [one for one in self._survivors if one.name not in names] + survivors
         loses_main = any(
@@ -86,6 +90,11 @@ class HostLosses:
             return
         run.events[f"losses of {cost}"] += 1
         self._may_restart = True
+
+    def _is_switching(self, worker: WorkerProcess) -> bool:
+        """Return True if a worker has left in a switch, or is about to."""
+        replica = worker.replica
+        return replica is not None and replica.must_switch and replica.restarts_in_switch
 
     def _loses_slice(self, names: set[str]) -> bool:
         run = self._run
@@ -107,5 +116,5 @@ class HostLosses:
         if run.sessions > 1 or run.results[0].restarts:
             raise InvariantViolation("the run has restarted, although a confirmed worker survived")
         for worker in self._survivors:
-            if worker.peer.dismissal != ScriptEnd(0):
+            if worker.peer.dismissal != ScriptEnd(0) and not self._is_switching(worker):
                 raise InvariantViolation(f"the healthy {worker.name} has not finished the run")

@@ -50,6 +50,7 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "os.chdir": _ignore,
         "os.register_at_fork": _ignore,
         "tempfile.gettempdir": temporary_directory,
+        f"{WORKER}.cluster_group.flush_open_files": _ignore,
         f"{WORKER}.peer.Peer": lambda *args, **options: own().create_peer(*args, **options),
         f"{WORKER}.peer.run_loop": lambda main: own().run_loop(main),
         f"{WORKER}.peer.exit_within": lambda *args: own().exit_within(*args),

@@ -13,6 +13,7 @@ from paramserver.base.wording import echo, redirect_echo
 from paramserver.errors import ParamserverError, UserError
 from paramserver.monitor.events.progress import ProgressDisplay
 from paramserver.peer.peer import Peer
+from paramserver.scheduler.machine.script.run import ScriptRun as SchedulerState
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.training.events import Event
 from paramserver.training.replica.replica import ScriptReplica
@@ -25,7 +26,7 @@ from tests.harness.simulation.scripts.faults import Triggers
 from tests.harness.simulation.scripts.invariants import ScriptInvariants
 from tests.harness.simulation.scripts.launcher import LaunchedPeer, LaunchedWorker
 from tests.harness.simulation.scripts.losses import HostLosses
-from tests.harness.simulation.scripts.scenario import SCRIPT, ScriptScenario
+from tests.harness.simulation.scripts.scenario import RUN, SCRIPT, ScriptScenario
 from tests.harness.simulation.scripts.script import Script, State
 from tests.harness.simulation.scripts.session import SimulatedSession
 from tests.harness.simulation.scripts.worker import WorkerProcess
@@ -94,6 +95,14 @@ class ScriptRun:
     def sessions(self) -> int:
         """How often ``paramserver run`` has been started."""
         return len(self.results)
+
+    @property
+    def scheduler_state(self) -> SchedulerState | None:
+        """The state of the current attempt's scheduler, if the driver has one."""
+        peer = self.cluster.host.peer
+        hosted = peer.runs._hosted.get(RUN) if peer is not None else None
+        state = hosted.service.run if hosted is not None and hosted.service else None
+        return state if isinstance(state, SchedulerState) else None
 
     def _create_peer(self, name: str, is_worker: bool) -> LaunchedPeer:
         if is_worker:

@@ -21,6 +21,8 @@ RUN = "run"
 SCRIPT = "train.py"
 SHARD = (True, False)
 WORKER = (False, True)
+MAIN = "the main worker"
+OTHERS = "the other workers"
 EXAMPLES = 12
 STEPS_PER_EPOCH = 4
 MUCH_LATER = 1.2 * RECOVERY_TIMEOUT
@@ -92,6 +94,8 @@ class ScriptScenario:
         orphans_newcomer: True if all other workers die as the first spoiled worker joins.
         rolls_back_in: The step in which the workers return to the last checkpoint, once.
         has_barriers: True if the workers read the main worker's files after a barrier in each step.
+        spares: The steps in which the spares change, each with the new ones. `MAIN` stands for the
+            main worker, and `OTHERS` for all other workers.
     """
 
     members: tuple[tuple[bool, bool], ...]
@@ -136,6 +140,7 @@ class ScriptScenario:
     orphans_newcomer: bool = False
     rolls_back_in: int | None = None
     has_barriers: bool = False
+    spares: tuple[tuple[int, tuple[str, ...]], ...] = ()
 
     @classmethod
     def generate(cls, seed: int) -> ScriptScenario:
@@ -147,7 +152,19 @@ class ScriptScenario:
             scenario = cls._with_random_faults(seed, rng)._with_transfers_and_claims(rng)
         if seed % 5 == 1:
             scenario = replace(scenario, mixes_types=True, limits=(*scenario.limits, SMALL_WINDOW))
+        if seed % 7 < 3 and scenario.members.count(WORKER) > 1:
+            scenario = scenario._with_spares(rng)
         return scenario
+
+    def _with_spares(self, rng: Random) -> ScriptScenario:
+        """Set random workers aside and recall them, in a run that lasts long enough for that."""
+        steps = 3 * STEPS_PER_EPOCH
+        names = [f"peer-{index}" for index, one in enumerate(self.members) if one == WORKER]
+        spares = []
+        for step in (rng.randrange(2), *sorted(rng.sample(range(2, steps), 2))):
+            some = tuple(rng.sample(names, rng.randrange(len(names))))
+            spares.append((step, rng.choice(((MAIN,), (OTHERS,), some, some))))
+        return replace(self, steps=steps, work=max(self.work, 0.05), spares=tuple(spares))
 
     @classmethod
     def _with_host_losses(cls, seed: int, rng: Random) -> ScriptScenario:

@@ -37,7 +37,7 @@ from paramserver.shard import STORAGE_TYPES, Elements, round_into, widen
 from paramserver.shard.reducer.messages import FloatType, Weighting
 from paramserver.training.replica.interface import StepSummary, Total
 from paramserver.training.replica.replica import ScriptReplica
-from tests.harness.simulation.scripts.scenario import EXAMPLES, STEPS_PER_EPOCH
+from tests.harness.simulation.scripts.scenario import EXAMPLES, MID_EPOCH, STEPS_PER_EPOCH
 from tests.harness.simulation.scripts.threads import sleep, wait_for
 from tests.harness.simulation.scripts.worker import WorkerProcess
 
@@ -254,6 +254,9 @@ class Script:
     def _pass_boundary(self, place: Place) -> None:
         self._state.place = place
         is_last = self._state.step == self._scenario.steps
+        if self._group.must_switch and place in MID_EPOCH and not is_last:
+            self._run.events["switches"] += self._group.is_main
+            self._group.switch()
         self._group.boundary(self._save, checkpoint=is_last, place=place)
         self._run.invariants.after_boundary(self._worker, place)
 
