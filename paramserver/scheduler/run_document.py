@@ -145,6 +145,14 @@ class MicrobatchesEvent(JournalEntry):
     microbatches: int
 
 
+class SparesEvent(JournalEntry):
+    """The run has set workers aside or uses some again, and now has `spares` of them."""
+
+    kind: Literal["spares"]
+    message: str
+    spares: int
+
+
 class HintEvent(JournalEntry):
     """The run is slower than it could be, or lacks a main worker."""
 
@@ -153,7 +161,13 @@ class HintEvent(JournalEntry):
 
 
 Notice = (
-    WorkerEvent | PhaseEvent | BatchSizeEvent | LearningRateEvent | MicrobatchesEvent | HintEvent
+    WorkerEvent
+    | PhaseEvent
+    | BatchSizeEvent
+    | LearningRateEvent
+    | MicrobatchesEvent
+    | SparesEvent
+    | HintEvent
 )
 """The events that are not periodic; the status page lists their messages."""
 JournalEvent = EpochEnd | ValidationEnd | CheckpointEvent | VersionEvent | Notice

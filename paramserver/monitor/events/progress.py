@@ -77,7 +77,7 @@ class EventLines:
             case "joined" if event["worker"] in self._preparing:  # end the wait that was announced
                 self._preparing.remove(event["worker"])
                 self._write(event["message"])
-            case "left" | "evicted" | "straggling" | "recovered" | "microbatches":
+            case "left" | "evicted" | "straggling" | "recovered" | "microbatches" | "spares":
                 self._write(event["message"])
             case "disabled" | "enabled" | "deferred" | "promoted" | "learning_rate" | "hint":
                 self._write(event["message"])

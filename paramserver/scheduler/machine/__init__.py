@@ -16,6 +16,8 @@ The two machines do not import each other. They share the other modules:
     handlers        joins, heartbeats, requests for checkpoints, and stops
     controls        disables and enables workers for an operator
     review          adapts the shares of a step to unequal workers
+    spare_review    sets aside the workers that slow the run down, and uses them again
+    spares          the model of the run's steps, and what the run must keep in use
     stragglers      tells the user which workers make no progress
     progress        the part of the state that a checkpoint stores
     saved           the stored form of each part of that progress

@@ -24,6 +24,7 @@ from paramserver.scheduler.run_document import EvictionCause, FollowDocument, Me
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, Safeguard, Worker
 from paramserver.scheduler.state.serialization import Spec
+from paramserver.scheduler.state.spares import SpareReview
 from paramserver.scheduler.state.statistics import PushTotals, Statistics
 from paramserver.scheduler.state.workers import Eviction, Workers
 
@@ -71,6 +72,7 @@ class Run(ABC):
         statistics: Counters, metrics and training time.
         checkpoints: The latest checkpoint that was requested, and the latest that was written.
         safeguard: Whether the checkpoints would survive the only host in use.
+        spare_review: The state of the policy that sets workers aside.
         instructions: Output of the event being handled; not serialized.
         phase: Current phase.
         status: "running", "done", "stopped" or "failed".
@@ -98,6 +100,7 @@ class Run(ABC):
     statistics: Statistics
     checkpoints: Checkpoints
     safeguard: Safeguard
+    spare_review: SpareReview
     instructions: Annotated[
         list[Instruction], PlainValidator(lambda _: []), PlainSerializer(lambda _: None)
     ]
@@ -126,6 +129,7 @@ class Run(ABC):
         self.workers = Workers(spec, Journal(now), now, worker_command)
         self.checkpoints = Checkpoints()
         self.safeguard = Safeguard()
+        self.spare_review = SpareReview()
         self.instructions = []
 
     def __repr__(self) -> str:
@@ -174,6 +178,11 @@ class Run(ABC):
     def details(self) -> Details:
         """Return the part of the status that depends on the kind of run."""
 
+    @property
+    def stride(self) -> int:
+        """The number of examples in one step."""
+        return self.batch_size
+
     def seconds(self, now: float) -> float:
         """Return the training time so far in seconds."""
         return self.statistics.seconds(now)
@@ -184,10 +193,17 @@ class Run(ABC):
 
     # Spares
 
+    @property
+    def may_have_spares(self) -> bool:
+        """False if the number of workers is part of the run's algorithm."""
+        return not self.spec.uses_diloco
+
     def set_spares(self, spares: dict[str, str], now: float) -> None:
         """Replace the run's spares. ``spares`` has the reason for each, by the worker's name."""
         self.workers.spares = spares
-        self.hosts_in_use = len({worker.host for worker in self.workers.in_use})
+        seen = self.spare_review.seen  # it also has the workers that are restarting
+        hosts = {host for name, (host, _) in seen.items() if name not in spares}
+        self.hosts_in_use = len(hosts | {worker.host for worker in self.workers.in_use})
         self.reschedule()
 
     @property

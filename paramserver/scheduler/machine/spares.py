@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from paramserver.scheduler.dispatch.balancing import measured_speeds
+from statistics import median_low
+
+from paramserver.scheduler.machine.review import most_microbatches
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.machine.safeguard import lone_hosts
+from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.spares.choice import SpareLimits
 from paramserver.scheduler.spares.model import StepModel, WorkerCost
 
@@ -17,18 +20,35 @@ def spare_limits(run: Run) -> SpareLimits:
 
 def step_model(run: Run) -> StepModel | None:
     """Return the model of the run's steps, or None until a worker has been measured."""
-    workers = run.workers.enabled
-    if not run.batch_size or not any(worker.speed for worker in workers):
-        return None
-    speeds = measured_speeds(workers)
-    costs = {
-        worker.id.name: WorkerCost(worker.host, speed)
-        for worker, speed in zip(workers, speeds, strict=True)
-    }
+    model = assumed_model(run)
+    is_measured = any(cost.speed.example for cost in model.workers.values())
+    return model if run.batch_size and is_measured else None
+
+
+def assumed_model(run: Run) -> StepModel:
+    """Return the model of the run's steps, in which a worker counts as typical until it is measured."""
+    review = run.spare_review
+    workers = run.workers
+    costs = {name: WorkerCost(host, Speed()) for name, (host, _) in review.seen.items()}
+    costs |= {one.id.name: WorkerCost(one.host, one.speed or Speed()) for one in workers.enabled}
+    costs = {name: review.costs.get(name, cost) for name, cost in costs.items()}
+    speeds = [cost.speed for cost in costs.values() if cost.speed.example] or [Speed()]
+    typical = median_low(speeds)
+    for name, (host, speed) in costs.items():
+        if not speed.example or not speed.warm:
+            costs[name] = WorkerCost(host, speed._replace(example=typical.example))
+    examples = max(run.stride, 1)
     payload = max(speed.payload for speed in speeds)
-    return StepModel(costs, run.workers.links, run.batch_size, run.microbatches, payload)
+    count = run.microbatches
+    most = run.max_microbatches if run.spec.elastic_microbatches else 0
+    if not run.may_have_spares:
+        count = examples
+    elif workers.are_mixed:
+        count = max(count, min(most_microbatches(speeds, examples), most))
+    return StepModel(costs, workers.links, examples, count, payload, max_equal_shares=most)
 
 
 def measured_step(run: Run) -> float | None:
     """Return the measured seconds of a step with the workers in use, or None if that is unknown."""
-    return max((w.speed.step for w in run.workers.in_use if w.speed), default=0.0) or None
+    reported = max((w.speed.step for w in run.workers.in_use if w.speed), default=0.0)
+    return run.spare_review.policy.timer.seconds or reported or None

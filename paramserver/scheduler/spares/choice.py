@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from heapq import nlargest
+from operator import itemgetter
+
+from paramserver.scheduler.spares.model import Names, StepModel
+
+MIN_GAIN = 1.06
+"""The least speedup for which a run changes the workers that it uses."""
+LONE_GAIN = 1.25
+"""The least speedup for which a run goes down to one host, or to one worker."""
+TIE = 1.035
+"""Among subsets whose steps differ by less than this factor, the one that keeps most workers wins."""
+MAX_EXPLORED = 6
+"""A search ends once it has tried the neighbors of this many subsets."""
 
 
 @dataclass(frozen=True)
@@ -20,3 +35,124 @@ class SpareLimits:
     hosts: int = 1
     lone_hosts: frozenset[str] = frozenset()
     required: frozenset[str] = frozenset()
+
+    def allow(self, model: StepModel, names: Names) -> bool:
+        """Return True if a run may use only ``names``. It may always use all the workers it has."""
+        everyone = model.workers.keys()
+        if not names <= everyone or not self.required & everyone <= names:
+            return False
+        if len(names) < min(self.workers, len(everyone)):
+            return False
+        hosts = model.hosts(names)
+        least = self.hosts if hosts <= self.lone_hosts else max(self.hosts, 2)
+        return len(hosts) >= least or hosts == model.hosts(everyone)
+
+
+def needed_gain(model: StepModel, old: Names, new: Names) -> float:
+    """Return how many times as fast the workers ``new`` must be to replace the workers ``old``."""
+    change = _redundancy(model, new) - _redundancy(model, old)
+    if change < 0:
+        return LONE_GAIN
+    return TIE / LONE_GAIN if change else MIN_GAIN
+
+
+def _redundancy(model: StepModel, names: Names) -> int:
+    """Return 2 for several hosts, 1 for several workers on one host, and 0 for one worker."""
+    return (len(names) > 1) + (len(model.hosts(names)) > 1)
+
+
+def best_subset(
+    model: StepModel,
+    pool: Names,
+    in_use: Names,
+    limits: SpareLimits,
+    seconds: Callable[[Names], float],
+) -> Names:
+    """Return the allowed subset of ``pool`` that a run should use, or ``pool`` if none is allowed.
+
+    A step waits for the worst of its workers, so leaving out one of two slow links gains nothing.
+    This local search therefore ranks the workers by each of their costs, and drops the worst several
+    or adds the best several at once.
+
+    Args:
+        model: The model of the run's steps.
+        pool: The workers to choose from.
+        in_use: The workers that are in use, and are preferred to equal spares.
+        limits: What the run must keep in use.
+        seconds: Estimates the step of a subset.
+    """
+    rankings = _rankings(model, pool, in_use)
+    required = limits.required & pool
+    found: dict[int, dict[Names, float]] = {2: {}, 1: {}, 0: {}}
+
+    def consider(names: Names) -> None:
+        names |= required
+        if limits.allow(model, names):
+            found[_redundancy(model, names)][names] = seconds(names)
+
+    consider(pool)
+    consider(in_use)
+    for names in _single_hosts(model, pool):
+        consider(names)
+    explored = set[Names]()
+    starts = [pool, in_use]
+    while starts and len(explored) < MAX_EXPLORED:
+        for start in dict.fromkeys(starts):
+            explored.add(start)
+            for names in _neighbors(start, rankings):
+                consider(names)
+        leaders = [min(times, key=times.__getitem__) for times in (found[2], found[1]) if times]
+        starts = [names for names in leaders if names not in explored]
+
+    best = None
+    for times in filter(None, found.values()):
+        least = min(times.values())
+        close = [names for names, time in times.items() if time <= TIE * least]
+        names = max(close, key=lambda one: (len(one & in_use), len(one), -seconds(one)))
+        if best is None or seconds(best) >= LONE_GAIN * seconds(names):
+            best = names
+    return best or pool
+
+
+def _rankings(model: StepModel, pool: Names, in_use: Names) -> list[dict[str, float]]:
+    """Return each kind of cost by worker, in ascending order. Among equals, hosts stay together."""
+    costs = {name: model.costs_of(name) for name in sorted(pool)}
+    power = defaultdict[str, float](float)
+    for name, (compute, _, _) in costs.items():
+        power[model.workers[name].host] += 1 / compute
+    rows = {
+        name: (compute, fixed, link, fixed + link, 1 / power[model.workers[name].host])
+        for name, (compute, fixed, link) in costs.items()
+    }
+    names = sorted(rows, key=lambda one: (rows[one][-1], one not in in_use, model.workers[one]))
+    columns = zip(*(rows[name] for name in names), strict=True)
+    return [dict(sorted(zip(names, column, strict=True), key=itemgetter(1))) for column in columns]
+
+
+def _single_hosts(model: StepModel, pool: Names) -> Iterator[Names]:
+    """Yield each worker by itself, and the workers of each host."""
+    hosts = defaultdict[str, list[str]](list)
+    for name in sorted(pool):
+        hosts[model.workers[name].host].append(name)
+        yield frozenset([name])
+    yield from map(frozenset, hosts.values())
+
+
+def _neighbors(names: Names, rankings: list[dict[str, float]]) -> Iterator[Names]:
+    """Yield ``names`` without its worst workers, and with the best others, by each ranking."""
+    for ranking in rankings:
+        yield from _prefixes([name for name in ranking if name in names], ranking)
+        for added in _prefixes([name for name in ranking if name not in names], ranking):
+            yield names | added
+
+
+def _prefixes(names: list[str], costs: dict[str, float]) -> Iterator[Names]:
+    """Yield prefixes of geometrically growing lengths, and those after which the cost jumps most."""
+    jumps = nlargest(4, range(1, len(names)), key=lambda i: costs[names[i]] - costs[names[i - 1]])
+    lengths = set(jumps)
+    length = len(names)
+    while length:
+        lengths.add(length)
+        length = length * 3 // 4
+    for length in sorted(lengths):
+        yield frozenset(names[:length])

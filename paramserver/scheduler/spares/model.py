@@ -7,8 +7,9 @@ It is good enough to propose a change and to explain a step. Only a measurement 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import heapify, heapreplace
+from statistics import median
 from typing import NamedTuple
 
 from paramserver.scheduler.messages import LinkSpeed, Speed
@@ -16,6 +17,14 @@ from paramserver.scheduler.messages import LinkSpeed, Speed
 ROUND_TRIPS = 2
 """The round trips of a step: one to exchange the gradients, and one to commit their sum."""
 MIN_EXAMPLE_SECONDS = 1e-12
+NOISE = 1.4
+"""Measurements within this factor of their median count as equal to it; see `without_noise`."""
+CLEAR_CHANGE = 1.6
+"""Two measurements that differ by this factor do not do so by noise."""
+SMOOTHING = 0.25
+"""The weight of a new measurement in the moving average of a speed."""
+
+Names = frozenset[str]
 
 
 class WorkerCost(NamedTuple):
@@ -23,6 +32,17 @@ class WorkerCost(NamedTuple):
 
     host: str
     speed: Speed
+
+    def smoothed(self, earlier: WorkerCost | None) -> WorkerCost:
+        """Return the moving average of this measurement and the ``earlier`` average."""
+        if earlier is None:
+            return self
+        speed = self.speed._replace(
+            example=_averaged(earlier.speed.example, self.speed.example),
+            fixed=_averaged(earlier.speed.fixed, self.speed.fixed),
+            periodic=_averaged(earlier.speed.periodic, self.speed.periodic),
+        )
+        return WorkerCost(self.host, speed)
 
 
 class StepCost(NamedTuple):
@@ -45,6 +65,11 @@ class StepCost(NamedTuple):
         """The duration of the whole step."""
         return sum(self)
 
+    @property
+    def network(self) -> float:
+        """The part of the step that one host alone would not have."""
+        return self.transfer + self.latency
+
 
 @dataclass(frozen=True)
 class StepModel:
@@ -56,6 +81,7 @@ class StepModel:
         examples: The examples of a step.
         microbatches: The most parts into which the run would divide those examples.
         payload: See `Speed.payload`.
+        max_equal_shares: Up to this many workers can instead get one microbatch each.
     """
 
     workers: Mapping[str, WorkerCost]
@@ -63,6 +89,7 @@ class StepModel:
     examples: int
     microbatches: int
     payload: float
+    max_equal_shares: int = 0
 
     def hosts(self, names: Collection[str]) -> set[str]:
         """Return the hosts of the workers ``names``."""
@@ -71,7 +98,10 @@ class StepModel:
     def predict(self, names: Collection[str]) -> StepCost:
         """Return the cost of a step that uses only the workers ``names``, which are at least one."""
         speeds = [self.workers[name].speed for name in sorted(names)]
-        times = self._compute_times(speeds)
+        times = self._compute_times(speeds, self.microbatches)
+        if self.max_equal_shares:
+            count = min(len(speeds), self.max_equal_shares)
+            times = min(times, self._compute_times(speeds, count), key=max)
         compute = max(times)
         busy = max(time + speed.fixed for time, speed in zip(times, speeds, strict=True))
         fixed = busy - compute + max(speed.periodic for speed in speeds)
@@ -84,16 +114,56 @@ class StepModel:
         latency = ROUND_TRIPS * max(link.round_trip for link in links)
         return StepCost(compute, fixed, transfer, latency)
 
-    def _compute_times(self, speeds: Sequence[Speed]) -> list[float]:
+    def costs_of(self, name: str) -> list[float]:
+        """Return a worker's seconds for all examples of a step, for its fixed work, and on its link."""
+        host, speed = self.workers[name]
+        link = self.links.get(host, LinkSpeed())
+        return [
+            self.examples * max(speed.example, MIN_EXAMPLE_SECONDS),
+            speed.fixed + speed.periodic,
+            2 * self.payload * link.byte + ROUND_TRIPS * link.round_trip,
+        ]
+
+    def without_noise(self) -> StepModel:
+        """Return a model in which similar fixed times and similar links are equal.
+
+        A prediction follows the worst worker and the worst link. Among many equal ones, it would
+        always promise a gain from leaving out those whose last measurement was unlucky.
+        """
+        speeds = [cost.speed for cost in self.workers.values()]
+        fixed = _leveled([speed.fixed for speed in speeds])
+        periodic = _leveled([speed.periodic for speed in speeds])
+        workers = {
+            name: WorkerCost(cost.host, cost.speed._replace(fixed=fixed[i], periodic=periodic[i]))
+            for i, (name, cost) in enumerate(self.workers.items())
+        }
+        byte = _leveled([link.byte for link in self.links.values()])
+        round_trip = _leveled([link.round_trip for link in self.links.values()])
+        links = {host: LinkSpeed(byte[i], round_trip[i]) for i, host in enumerate(self.links)}
+        return replace(self, workers=workers, links=links)
+
+    def _compute_times(self, speeds: Sequence[Speed], microbatches: int) -> list[float]:
         """Return the seconds for which each worker computes, if the shares suit the speeds."""
-        size = self.examples / self.microbatches
+        size = self.examples / microbatches
         units = [size * max(speed.example, MIN_EXAMPLE_SECONDS) for speed in speeds]
-        ideal = self.microbatches / sum(1 / unit for unit in units)
+        ideal = microbatches / sum(1 / unit for unit in units)
         counts = [int(ideal / unit) for unit in units]
         ends = [((counts[index] + 1) * unit, index) for index, unit in enumerate(units)]
         heapify(ends)
-        for _ in range(self.microbatches - sum(counts)):
+        for _ in range(microbatches - sum(counts)):
             end, index = ends[0]
             counts[index] += 1
             heapreplace(ends, (end + units[index], index))
         return [count * unit for count, unit in zip(counts, units, strict=True)]
+
+
+def _averaged(old: float, new: float) -> float:
+    """Average out noise, but follow a clear change at once. A value of 0 has not been measured."""
+    if old / CLEAR_CHANGE < new < old * CLEAR_CHANGE:
+        return old + SMOOTHING * (new - old)
+    return new or old
+
+
+def _leveled(values: list[float]) -> list[float]:
+    usual = median(values or [0.0])
+    return [usual if usual / NOISE <= value <= usual * NOISE else value for value in values]

@@ -216,6 +216,12 @@ class Journal:
             {**self.stamp(now), "kind": "microbatches", "message": message, "microbatches": count}
         )
 
+    def record_spares(self, count: int, message: str, now: float) -> None:
+        """Record that the run has changed its spares, and now has `count` of them."""
+        self.notices.append(
+            {**self.stamp(now), "kind": "spares", "message": message, "spares": count}
+        )
+
     def record_hint(self, message: str, now: float) -> None:
         """Record why the run is slower than it could be, or lacks a main worker."""
         self.notices.append({**self.stamp(now), "kind": "hint", "message": message})

@@ -19,6 +19,7 @@ replays       compares the weights that backups store and serve with their prima
 staging       checks the sums that workers send ahead of their pushes
 takeovers     checks how the scheduler treats a worker that lost its microbatches
 scripts       the run of a script, with its own scenarios, faults and invariants
+spare_policy  the policy for spares by itself, with up to 256 hosts
 runner        simulates one seed
 seeds         simulates many seeds in parallel
 mutations     checks that the simulator detects seeded bugs

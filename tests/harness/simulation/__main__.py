@@ -15,9 +15,11 @@ from paramserver.cli.console import run_app
 from tests.harness.simulation.mutations import run_mutations
 from tests.harness.simulation.runner import SeedResult
 from tests.harness.simulation.seeds import run_seeds
+from tests.harness.simulation.spare_policy import SIZES, survey
 from tests.harness.simulation.traffic import LARGE_SETUPS, SMALL_SETUPS, TOLERANCE, compare
 
 DEFAULT_SEEDS = 150
+SEEDS_PER_SIZE = 10
 SEEDS_PER_MUTATION = 1000
 
 app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
@@ -38,6 +40,9 @@ def simulate(
     ] = False,
     traffic: Annotated[
         bool, typer.Option("--traffic", help="Compare frames and bytes with the cost model.")
+    ] = False,
+    spare_policy: Annotated[
+        bool, typer.Option("--spare-policy", help="Compare the choice of spares with the best one.")
     ] = False,
     durable: Annotated[
         bool, typer.Option("--durable", help="Simulate a durable table instead of a run.")
@@ -78,6 +83,10 @@ def simulate(
     jobs = jobs or len(os.sched_getaffinity(0))
     if traffic:
         _report_traffic(as_json)
+    if spare_policy:
+        first = seed or 0
+        _report_spare_policy(range(first, first + (seeds or SEEDS_PER_SIZE)), as_json)
+        return
     if mutations:
         _report_mutations(seed, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
@@ -142,6 +151,14 @@ def _report_traffic(as_json: bool) -> None:
         else:
             print(f"{setup}: within {result.error:.1%} of the model\n{result}\n", flush=True)
     sys.exit(1 if worst > TOLERANCE else 0)
+
+
+def _report_spare_policy(seeds: range, as_json: bool) -> None:
+    """Print the result of `survey` for each number of hosts."""
+    for hosts in SIZES:
+        result = survey(hosts, seeds)
+        text = ", ".join(f"{name.replace('_', ' ')} {value:.3g}" for name, value in result.items())
+        print(json.dumps(result) if as_json else text, flush=True)
 
 
 def _report_mutations(first_seed: int | None, seeds: int, jobs: int, as_json: bool) -> None:

@@ -29,7 +29,8 @@ def chosen_spares(choose: Choice) -> Iterator[None]:
         if names is not None and set(names) != run.workers.spares.keys():
             run.set_spares(dict.fromkeys(names, "the simulation chose it"), now)
 
-    with mock.patch.object(handlers, "review_speed", review):
+    no_policy = mock.patch(f"{review_speed.__module__}.review_spares")
+    with mock.patch.object(handlers, "review_speed", review), no_policy:
         yield
 
 

@@ -5,13 +5,10 @@ from __future__ import annotations
 from paramserver.scheduler.dispatch.balancing import (
     balance,
     measured_speeds,
-    planned_shares,
     suggest_microbatches,
 )
 from paramserver.scheduler.machine.review import (
-    MAX_INTERVAL,
     MIN_OVERLOAD,
-    MIN_REVIEWS,
     begin_review,
     has_new_speeds,
     may_adapt,
@@ -19,8 +16,8 @@ from paramserver.scheduler.machine.review import (
     review_shares,
 )
 from paramserver.scheduler.machine.script.run import ScriptRun
+from paramserver.scheduler.machine.spare_review import review_spares
 from paramserver.scheduler.messages import Speed
-from paramserver.scheduler.state.records import Worker
 
 MERGED_MICROBATCHES = 16
 """The microbatches per worker into which a script's step is divided among unequal workers."""
@@ -28,6 +25,10 @@ MERGED_MICROBATCHES = 16
 
 def review_speed(run: ScriptRun, now: float) -> None:
     """Rebalance the microbatches among unequal workers. Call this periodically."""
+    retries = run.spare_review.policy.retries
+    review_spares(run, now)
+    if run.spare_review.policy.retries > retries:
+        _retry_idle(run, now)
     plan = run.replicas.plan
     if not begin_review(run, now) or plan is None:
         return
@@ -42,33 +43,26 @@ def review_speed(run: ScriptRun, now: float) -> None:
     run.reviewed_step = run.statistics.steps
     count = plan.microbatches
     examples = run.batch_size or count
-    speeds = _speeds(workers, planned_shares(workers, count, examples / count), now)
+    # Each worker sends one sum and receives one total, so its link does not affect its share.
+    speeds = [Speed(speed.example, step=speed.step) for speed in measured_speeds(workers)]
     if may_adapt(run, speeds):
-        # Each worker sends one sum, whatever its share.
-        speeds = [Speed(speed.example) for speed in speeds]
         count = _suited_microbatches(speeds, examples, count, run.max_microbatches)
     if review_shares(run, workers, speeds, examples, count):
         run.replicas.publish(plan, count, run.workers, now)
         run.reschedule()
 
 
-def _speeds(workers: list[Worker], shares: list[int], now: float) -> list[Speed]:
-    """Return the speeds of a script's workers, and now and then forget those of the idle ones.
-
-    A script cannot be calibrated, so an idle worker is measured again by giving it a share. That is
-    rare enough to cost at most `MIN_OVERLOAD` of the time, if the worker is still slow.
-
-    A worker waits for a total until the slowest has sent its sums. So only the shortest wait measures
-    the network, and it covers both directions.
-    """
-    for worker, share in zip(workers, shares, strict=True):
-        if share:
-            worker.calibrate_at = now + MIN_REVIEWS * MAX_INTERVAL / MIN_OVERLOAD
-        elif now >= worker.calibrate_at:
-            worker.speed = None
-    speeds = measured_speeds(workers)
-    transfer = min(speed.transfer for speed in speeds) / 2
-    return [Speed(speed.example, transfer) for speed in speeds]
+def _retry_idle(run: ScriptRun, now: float) -> None:
+    """Give a typical share to the workers in use that were too slow for any, to measure them again."""
+    plan = run.replicas.plan
+    assert plan is not None
+    shares = dict(zip(plan.members, plan.shares, strict=True))
+    idle = [w for w in run.replicas.usable(run.workers) if w.planned_speed and not shares[w.id]]
+    for worker in idle:
+        worker.planned_speed = None
+    if idle:
+        run.replicas.publish(plan, plan.microbatches, run.workers, now)
+        run.reschedule()
 
 
 def _suited_microbatches(speeds: list[Speed], examples: int, count: int, most: int) -> int:

@@ -14,6 +14,7 @@ from paramserver.scheduler.machine.review import (
     most_microbatches,
     review_shares,
 )
+from paramserver.scheduler.machine.spare_review import review_spares
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
@@ -22,33 +23,17 @@ MIN_STEPS, MIN_GAIN = 8, 0.2
 """The conditions for a hint: the least steps that the attempt has trained, and the least fraction by
 which following the hint must be expected to shorten a step.
 """
-MIN_SECONDS, MIN_PAUSES = 60.0, 10
-"""The hint that one host alone would be faster is given only after every worker has trained for
-`MIN_SECONDS`, and for `MIN_PAUSES` times the run's longest pause.
-
-That keeps warming up or a failover from causing the hint.
-"""
-MIN_GAIN_ALONE = 0.1
-"""The hint that one host alone would be faster is given only if the run is slower by this fraction.
-
-It is below `MIN_GAIN` because the host's speed is underestimated: in a cluster, its shard and its
-transfers take CPU time from its computation.
-"""
-UPDATE_SECONDS, UPDATE_SECONDS_PER_PARAMETER = 0.002, 5e-9
-"""The time that a host alone would need for each update, beside computing the gradient. Nothing
-measures it in a cluster, so these values are meant to be too high rather than too low.
-"""
 
 
 def review_speed(run: TableRun, now: float) -> None:
     """Rebalance the microbatches among unequal workers, and give hints. Call this periodically."""
+    review_spares(run, now)
     if not begin_review(run, now):
         return
     workers = run.step.measured(run.workers)
     if has_new_speeds(run, workers, run.step.number, run.step.first):
         run.reviewed_step = run.step.number
         _rebalance(run, workers, now)
-    _record_hint(run, "alone", _faster_alone(run, now), now)
 
 
 def _rebalance(run: TableRun, workers: list[Worker], now: float) -> None:
@@ -97,38 +82,4 @@ def _unequal_speeds(run: TableRun, speeds: list[Speed]) -> str | None:
     return (
         f"the workers' speeds differ: train.microbatches = {better} would shorten a step "
         f"by up to {100 * gain:.0f} %"
-    )
-
-
-def _faster_alone(run: TableRun, now: float) -> str | None:
-    """Return a hint if the fastest worker would train faster without the others and their network."""
-    spec = run.spec
-    statistics = run.statistics
-    seconds = run.seconds(now)
-    workers = run.workers.enabled
-    usage = statistics.time_usage.workers
-    # What a solver or a sparse table costs on one host does not follow from the workers' compute time.
-    if spec.uses_solver or spec.table.rows or len(workers) < 2:
-        return None
-    present = seconds - max(worker.seconds_at_join for worker in workers)
-    if present < max(MIN_SECONDS, MIN_PAUSES * statistics.longest_pause):
-        return None
-    # The first rate is too low after a slower attempt, and the second after workers have left.
-    together = max(
-        statistics.examples / seconds,
-        sum(worker.examples / (seconds - worker.seconds_at_join) for worker in workers),
-    )
-    update = (UPDATE_SECONDS + UPDATE_SECONDS_PER_PARAMETER * spec.table.size) / run.stride
-    rates = [
-        (1 / (usage[name].compute / worker.examples + update), name)
-        for worker in workers
-        if (name := worker.id.name) in usage and worker.examples
-    ]
-    alone, name = max(rates, default=(0.0, ""))
-    if together >= (1 - MIN_GAIN_ALONE) * alone:
-        return None
-    digits = 0 if together >= 10 else 2
-    return (
-        f"the host of {name} would finish this run sooner alone: about {alone:,.{digits}f} "
-        f"examples/s, against {together:,.{digits}f} with {len(workers)} workers"
     )

@@ -116,6 +116,11 @@ class TableRun(Run):
         return self.spec.table.consistency == "bsp"
 
     @property
+    def may_have_spares(self) -> bool:
+        """True in plain BSP, and False with averaging, DiLoCo, SSP or ASP."""
+        return super().may_have_spares and self.in_bsp and self.spec.local_steps == 1
+
+    @property
     def stopped_because(self) -> str | None:
         """Why the run is ending before its last epoch, or None if nothing has stopped it."""
         return self.stop_reason if self.stop_reason is not None else self.early_stopping.reason

@@ -8,11 +8,10 @@ import numpy as np
 import pytest
 
 from paramserver.base.identity import PeerId
-from paramserver.config.spec.table import TableSpec
 from paramserver.monitor.events.progress import EventLines
 from paramserver.scheduler.dispatch.microbatches import RESTART_SECONDS
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.table.review import MIN_SECONDS, MIN_STEPS
+from paramserver.scheduler.machine.table.review import MIN_STEPS
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Speed, StepProgress, TimeBreakdown
 from paramserver.training.events import EventStream
@@ -29,6 +28,7 @@ def speeds_of(*alone: float | Speed) -> dict[PeerId, Speed]:
 
 def started(workers: int, differ_in: str | None = None, **fields: Any) -> TableRun:
     """Start a run with the default microbatches; ``differ_in`` is a field of the workers' reports."""
+    fields["min_in_use"] = workers
     run = TableRun(spec(microbatches=workers, batch_size=BATCH, examples=10**6, **fields), 0.0)
     for who in (everyone := speeds_of(*[1] * workers)):
         apply_event(run, report(who, **({differ_in: who.name} if differ_in else {})), 0.0)
@@ -36,9 +36,7 @@ def started(workers: int, differ_in: str | None = None, **fields: Any) -> TableR
     return run
 
 
-def train(
-    run: TableRun, *alone: float | Speed, step: float, seconds: float, pause: float = 0.0
-) -> None:
+def train(run: TableRun, *alone: float | Speed, step: float, seconds: float) -> None:
     """Train on.
 
     Args:
@@ -46,12 +44,11 @@ def train(
         alone: For each worker, the seconds in which it would compute a whole minibatch, or its speed.
         step: The seconds of a step.
         seconds: For how long to train.
-        pause: The extra seconds of the third step.
     """
     speeds, now, end = speeds_of(*alone), run.time, run.time + seconds
     while now < end:
         number = run.step.number
-        now += step + pause * (number == 2)
+        now += step
         for who, plan in [(who, plan_of(run, who)) for who in speeds]:
             done = metrics_of(plan, number)
             results = {
@@ -71,12 +68,10 @@ def shown(run: TableRun) -> list[str]:
     return lines
 
 
-def hints(
-    *alone: float, step: float, seconds: float = 100.0, pause: float = 0.0, **fields: Any
-) -> list[str]:
+def hints(*alone: float, step: float, seconds: float = 100.0, **fields: Any) -> list[str]:
     """Train with fixed microbatches, and return the hints."""
     run = started(len(alone), "host", **fields)
-    train(run, *alone, step=step, seconds=seconds, pause=pause)
+    train(run, *alone, step=step, seconds=seconds)
     assert run.step.microbatches == len(alone), "a hint changes nothing"
     return shown(run)
 
@@ -232,13 +227,6 @@ def test_microbatches_ignore_a_short_disturbance_and_follow_a_lasting_change_bot
     assert shares(run) == [1, 1]
 
 
-def test_run_that_has_adapted_still_says_that_one_host_would_be_faster() -> None:
-    run = started(2, "host", elastic_microbatches=True)
-    train(run, 1, 2, step=1.5, seconds=100)
-    _, hint = shown(run)
-    assert hint.startswith("the host of w0 would finish this run sooner alone")
-
-
 @pytest.mark.parametrize(("alone", "count", "gain"), [((1, 2), 3, 33), ((1, 1, 5), 2, 25)])
 def test_unequal_workers_are_told_a_number_of_microbatches_once(
     alone: tuple[float, ...], count: int, gain: int
@@ -253,30 +241,3 @@ def test_noise_short_microbatches_and_first_steps_say_nothing_about_microbatches
     assert not hints(1, 1.1, step=0.6, seconds=20)
     assert not hints(0.01, 0.02, step=0.5, seconds=20)
     assert not hints(1, 2, step=1, seconds=MIN_STEPS - 1)
-
-
-def test_run_that_is_slower_than_one_host_says_so_once_with_both_figures() -> None:
-    assert hints(1.05, 0.998, step=1.434) == [
-        "the host of w1 would finish this run sooner alone: about 1,024 examples/s, against 714 "
-        "with 2 workers"
-    ]
-
-
-def test_run_with_a_half_speed_host_on_ethernet_is_compared_with_the_fast_host() -> None:
-    *_, hint = hints(0.62, 1.25, step=0.78)
-    assert hint.startswith("the host of w0 would finish this run sooner alone")
-
-
-@pytest.mark.parametrize(
-    "run",
-    [
-        {"step": 0.55},
-        {"step": 1.1},
-        {"step": 3.0, "seconds": MIN_SECONDS - 5},
-        {"step": 0.55, "pause": 80.0, "seconds": 200},
-        {"step": 1.5, "table": TableSpec(size=10**8, consistency="bsp", microbatches=2)},
-    ],
-    ids=["healthy", "about equal", "short", "paused once", "costly update"],
-)
-def test_run_is_not_compared_with_one_host_without_clear_evidence(run: dict[str, Any]) -> None:
-    assert not hints(1, 1, **run)

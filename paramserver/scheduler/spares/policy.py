@@ -1,0 +1,358 @@
+"""Decides when a run changes the workers that it uses: a prediction proposes, a measurement decides.
+
+A change that the estimates have favored for some seconds becomes a *trial*. The run makes the switch,
+measures its steps again, and switches back unless they have gained enough. Both measurements are
+remembered and correct later estimates, so that a failed trial is not proposed again.
+
+Times are in seconds of training.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field, replace
+from statistics import median_low
+from typing import Literal, NamedTuple
+
+from paramserver.scheduler.spares.choice import (
+    LONE_GAIN,
+    MIN_GAIN,
+    SpareLimits,
+    best_subset,
+    needed_gain,
+)
+from paramserver.scheduler.spares.estimates import StepEstimates, TimedSubset
+from paramserver.scheduler.spares.model import CLEAR_CHANGE, Names, StepModel, WorkerCost
+from paramserver.scheduler.spares.timing import StepTimer
+
+QUIET_SECONDS = 10.0
+"""No trial begins in the first or in the last this many seconds of training."""
+MIN_PATIENCE = 3.0
+MAX_PATIENCE = 12.0
+"""A proposal must hold for a tenth of the time since the last switch, within these bounds."""
+SEARCH_SECONDS_PER_WORKER = 0.05
+"""The pause between two searches grows with the run, as their CPU time does."""
+MIN_POSSIBLE_GAIN = 1.15
+"""The least speedup for which workers are set aside on the optimistic estimate alone."""
+TRIAL_TOLERANCE = 1.04
+"""A trial may fall short of its needed gain by this factor, because switching back has a cost too."""
+TRIAL_FRACTION = 0.02
+"""The fraction of the time that may be lost to trials."""
+CREDIT_SECONDS = 1200.0
+"""A run starts with the allowance for trials of this many seconds, and saves up no more."""
+BACKOFF_SECONDS = 10.0
+RETRY_SECONDS = 300.0
+"""The first wait after a failed trial, and before the spares' processors are tried again."""
+MAX_BACKOFF = 3600.0
+"""Both waits double up to this limit."""
+MAX_TIMED = 8
+
+Motive = Literal["likely", "possible", "recovered", "retry", "undo"]
+"""Why a switch is made: the pessimistic estimate favors it, or only the optimistic one; spares have
+become faster, or may have; or a trial has failed.
+"""
+
+
+@dataclass(frozen=True)
+class Situation:
+    """What the policy is told about a run.
+
+    Attributes:
+        model: The model of its steps.
+        in_use: The workers in use. The model's other workers are spares.
+        limits: What it must keep in use.
+        remaining: The number of steps that it has yet to take.
+        imbalance: The seconds of a step that better shares would save, without any switch.
+    """
+
+    model: StepModel
+    in_use: Names
+    limits: SpareLimits
+    remaining: float = math.inf
+    imbalance: float = 0.0
+
+
+class Switch(NamedTuple):
+    """A decision to use the workers ``names``, with a step's seconds now and as expected afterwards."""
+
+    names: list[str]
+    motive: Motive
+    before: float
+    after: float
+
+
+class SwitchTrial(NamedTuple):
+    """A switch from the workers ``previous`` that awaits its measurement, with its time and step."""
+
+    switch: Switch
+    previous: list[str]
+    began: float
+    steps: int
+
+
+@dataclass
+class SparePolicy:
+    """The state of the policy.
+
+    Attributes:
+        timer: Measures the steps of the workers in use.
+        timed: Earlier measurements, the newest first.
+        costs: The `StepModel.costs_of` each spare when it was set aside.
+        proposal: The switch that the estimates have favored ever since `proposed_at`.
+        decided: The switch that the run has yet to make.
+        trial: The trial that is under way.
+        started_at: The time of the first review.
+        switched_at: The time of the last switch.
+        switch_cost: The seconds that the last trial's switch has cost; a guess before the first.
+        search_at: The time of the next search for a better subset.
+        paid_at: The time at which `TRIAL_FRACTION` has made up for the trials so far.
+        backoff: The wait after the next failed trial. The last such wait ends at `backoff_until`.
+        retry_after: The wait after which the spares are tried again. It began at `retried_at`.
+        retries: The number of those waits that have ended.
+    """
+
+    timer: StepTimer = field(default_factory=StepTimer)
+    timed: list[TimedSubset] = field(default_factory=list)
+    costs: dict[str, list[float]] = field(default_factory=dict)
+    proposal: Switch | None = None
+    proposed_at: float = 0.0
+    decided: Switch | None = None
+    trial: SwitchTrial | None = None
+    started_at: float | None = None
+    switched_at: float = 0.0
+    switch_cost: float = 2.0
+    search_at: float = 0.0
+    paid_at: float = -CREDIT_SECONDS
+    backoff: float = BACKOFF_SECONDS
+    backoff_until: float = 0.0
+    retry_after: float = RETRY_SECONDS
+    retried_at: float = 0.0
+    retries: int = 0
+
+    def interrupt(self, steps: int) -> None:
+        """Measure anew, because the steps so far say nothing about the coming ones."""
+        self.timer.restart(steps)
+        self.proposal = None
+        self.decided = None
+        self.search_at = 0.0
+
+    def forget(self, steps: int) -> None:
+        """Drop all measurements of steps, because a step now has another number of examples."""
+        self.interrupt(steps)
+        self.timed = []
+        self.trial = None
+
+    def record_loss(self) -> None:
+        """End all waits, so that a spare can replace a lost worker as soon as that seems to pay."""
+        self.paid_at = -CREDIT_SECONDS
+        self.backoff_until = 0.0
+
+    def review(self, situation: Situation, now: float) -> Switch | None:
+        """Return the switch that the run should make. Call this after each new sample of `timer`.
+
+        A caller that makes the switch must call `begin`. It may first prepare for that, as by a
+        checkpoint. The switch then keeps its figures, which those slower steps would distort.
+        """
+        if self.started_at is None:
+            self.started_at = self.timer.samples[0][0]
+            self.switched_at = now
+            self.retried_at = now
+        seconds = self.timer.seconds
+        if seconds is None:
+            return None
+        if self.trial is not None:
+            self.decided = self._judge(self.trial, situation, seconds, now)
+        if self.decided is not None and not self._still_holds(self.decided, situation):
+            self.decided = None
+        if self.trial is None and self.decided is None:
+            self.decided = self._decide(situation, now)
+        return self.decided
+
+    def begin(self, switch: Switch, situation: Situation, now: float) -> None:
+        """Record that the run makes a switch that `review` has just returned."""
+        model = situation.model
+        previous = sorted(situation.in_use)
+        others = [one for one in self.timed if one.names != previous]
+        self.timed = [TimedSubset.of(model, situation.in_use, switch.before), *others][:MAX_TIMED]
+        spares = sorted(model.workers.keys() - switch.names)
+        if not self.costs:
+            self.retried_at = now
+        self.costs = {name: self.costs.get(name) or model.costs_of(name) for name in spares}
+        if switch.motive != "undo":
+            self.trial = SwitchTrial(switch, previous, now, self.timer.steps)
+        self.switched_at = now
+        self.interrupt(self.timer.steps)
+
+    def advice(self, situation: Situation) -> Switch | None:
+        """Return a switch that would gain much, but leaves fewer workers than the run must keep."""
+        model = situation.model
+        in_use = situation.in_use
+        if self.timer.seconds is None or situation.limits.workers == 1:
+            return None
+        estimates = self._estimates(situation)
+        limits = replace(situation.limits, workers=1, hosts=1)
+
+        def seconds(names: Names) -> float:
+            # No trial checks advice, so it is optimistic only where all messages cease.
+            return estimates.shortest(names) if len(names) == 1 else estimates.longest(names)
+
+        names = best_subset(model, in_use, in_use, limits, seconds)
+        if situation.limits.allow(model, names) or seconds(in_use) < LONE_GAIN * seconds(names):
+            return None
+        return Switch(sorted(names), "likely", self.timer.seconds, seconds(names))
+
+    def _decide(self, situation: Situation, now: float) -> Switch | None:
+        """Return a retry that is due, or the proposal if it has held for long enough."""
+        assert self.started_at is not None
+        if now >= max(self.retried_at + self.retry_after, self.paid_at) and self.proposal is None:
+            return self._retry(situation, now)
+        self._update_proposal(situation, now)
+        patience = min(max((now - self.switched_at) / 10, MIN_PATIENCE), MAX_PATIENCE)
+        if now < max(self.proposed_at + patience, self.started_at + QUIET_SECONDS):
+            return None
+        return self.proposal
+
+    def _still_holds(self, switch: Switch, situation: Situation) -> bool:
+        names = frozenset(switch.names)
+        if switch.motive == "undo":
+            return situation.limits.allow(situation.model, names)
+        return self._weigh(names, switch.motive, situation, self._estimates(situation)) is not None
+
+    def _estimates(self, situation: Situation) -> StepEstimates:
+        """Return the estimates that follow from the current measurement and the earlier ones."""
+        model = situation.model
+        names = situation.in_use
+        timed = [one for one in self.timed if one.holds(model) and set(one.names) != names]
+        seconds = self.timer.seconds
+        assert seconds is not None
+        if self.timer.latest * CLEAR_CHANGE < seconds:  # a disturbance has ended
+            seconds = self.timer.latest
+        balanced = max(seconds - situation.imbalance, min(seconds, model.predict(names).seconds))
+        return StepEstimates(model, [TimedSubset.of(model, names, balanced), *timed])
+
+    def _update_proposal(self, situation: Situation, now: float) -> None:
+        """Keep the proposal if it still pays, and otherwise look for another."""
+        estimates = self._estimates(situation)
+        if self.proposal is not None:
+            names = frozenset(self.proposal.names)
+            self.proposal = self._weigh(names, self.proposal.motive, situation, estimates)
+        if self.proposal is None and now >= self.search_at:
+            pause = SEARCH_SECONDS_PER_WORKER * len(situation.model.workers)
+            self.search_at = now + max(pause, MIN_PATIENCE)
+            self.proposal = self._search(situation, estimates, now)
+            self.proposed_at = now
+
+    def _search(self, situation: Situation, estimates: StepEstimates, now: float) -> Switch | None:
+        """Return the most certain switch that pays, among those that the run can afford to try."""
+        model = situation.model
+        in_use = situation.in_use
+        limits = situation.limits
+        if limits.workers >= len(model.workers):
+            return None
+        may_try = now >= max(self.paid_at, self.backoff_until)
+        pool = frozenset(model.workers) if may_try else in_use
+        names = best_subset(model, pool, in_use, limits, estimates.longest)
+        switch = self._weigh(names, "likely", situation, estimates)
+        # Getting rid of a worker that clearly harms must not wait for the allowance.
+        if switch is not None and (may_try or switch.before >= LONE_GAIN * switch.after):
+            return switch
+        recovered = self._recovered(situation)
+        if recovered and now >= self.paid_at:
+            kept = replace(limits, required=in_use)
+            names = best_subset(model, in_use | recovered, in_use, kept, estimates.shortest)
+            switch = self._weigh(names, "recovered", situation, estimates)
+            if switch is not None:
+                return switch
+        if not may_try:
+            return None
+        names = best_subset(model, pool, in_use, limits, estimates.shortest)
+        return self._weigh(names, "possible", situation, estimates)
+
+    def _recovered(self, situation: Situation) -> Names:
+        """Return the spares whose link or processor is clearly faster than when they were set aside."""
+        model = situation.model
+        noticeable = (MIN_GAIN - 1) * self.timer.latest
+        return frozenset(
+            name
+            for name in (self.costs.keys() & model.workers.keys()) - situation.in_use
+            for old, new in zip(self.costs[name], model.costs_of(name), strict=True)
+            if old > CLEAR_CHANGE * new + noticeable
+        )
+
+    def _weigh(
+        self, names: Names, motive: Motive, situation: Situation, estimates: StepEstimates
+    ) -> Switch | None:
+        """Return the switch to the workers ``names`` if it is allowed and pays, or else None."""
+        model = situation.model
+        in_use = situation.in_use
+        if names == in_use or not situation.limits.allow(model, names):
+            return None
+        before = estimates.longest(in_use)
+        after = estimates.longest(names) if motive == "likely" else estimates.shortest(names)
+        needed = _needed_gain(model, in_use, names, motive)
+        if motive == "possible" and not in_use <= names:
+            needed = max(needed, MIN_POSSIBLE_GAIN)
+        if before < needed * after or situation.remaining * before < QUIET_SECONDS:
+            return None
+        # A trial may need two switches. A return from one host is for safety, and need not pay.
+        if needed >= 1 and situation.remaining * (before - after) < 2 * self.switch_cost:
+            return None
+        return Switch(sorted(names), motive, self.timer.seconds or before, after)
+
+    def _retry(self, situation: Situation, now: float) -> Switch | None:
+        """Return the switch that would pay if the spares had become as fast as the workers in use."""
+        self.retried_at = now
+        self.retries += 1
+        model = situation.model
+        in_use = situation.in_use
+        spares = model.workers.keys() - in_use
+        if not spares:
+            self.retry_after = RETRY_SECONDS
+            return None
+        self.retry_after = min(2 * self.retry_after, MAX_BACKOFF)
+        typical = median_low(model.workers[name].speed for name in in_use)
+        hoped = {name: WorkerCost(model.workers[name].host, typical) for name in spares}
+        model = replace(model, workers={**model.workers, **hoped})
+        estimates = StepEstimates(model, [TimedSubset.of(model, in_use, self.timer.latest)])
+        kept = replace(situation.limits, required=in_use)
+        names = best_subset(model, in_use | spares, in_use, kept, estimates.longest)
+        return self._weigh(names, "retry", situation, estimates)
+
+    def _judge(
+        self, trial: SwitchTrial, situation: Situation, seconds: float, now: float
+    ) -> Switch | None:
+        """End the trial once its outcome is clear; return the switch back if it has failed."""
+        model = situation.model
+        previous = frozenset(trial.previous)
+        is_comparable = situation.in_use == frozenset(trial.switch.names)
+        if not is_comparable or not situation.limits.allow(model, previous):
+            self.trial = None  # a worker has come or gone meanwhile
+            return None
+        before = trial.switch.before
+        needed = _needed_gain(model, previous, situation.in_use, trial.switch.motive)
+        if 1 <= needed < LONE_GAIN:
+            needed /= TRIAL_TOLERANCE
+        if not self.timer.is_conclusive(before / needed):
+            return None
+        self.trial = None
+        steps = self.timer.steps - trial.steps
+        self.switch_cost = max(now - trial.began - steps * max(before, seconds), 0.0)
+        has_failed = before < needed * seconds
+        lost = self.switch_cost
+        if has_failed:
+            lost += self.switch_cost + steps * max(seconds - before, 0.0)
+        # The wait for a harmful worker to leave is not the price of an experiment.
+        if has_failed or not situation.in_use < previous:
+            self.paid_at = max(self.paid_at, now - CREDIT_SECONDS) + lost / TRIAL_FRACTION
+        if not has_failed:
+            self.backoff = max(self.backoff / 2, BACKOFF_SECONDS)
+            return None
+        self.backoff_until = now + self.backoff
+        self.backoff = min(2 * self.backoff, MAX_BACKOFF)
+        return Switch(trial.previous, "undo", seconds, before)
+
+
+def _needed_gain(model: StepModel, old: Names, new: Names, motive: Motive) -> float:
+    """Return `needed_gain`, except that a spare whose fault has passed only has to do no harm."""
+    needed = needed_gain(model, old, new)
+    return min(needed, 1.0) if motive in ("recovered", "retry") else needed

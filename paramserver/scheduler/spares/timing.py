@@ -1,0 +1,86 @@
+"""Measures how long a run's steps take. Times are in seconds of training."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from statistics import median
+
+SAMPLE_SECONDS = 1.0
+"""A sample covers at least this long, because the reports of short steps arrive in bunches."""
+MIN_SAMPLES = 3
+MAX_SAMPLES = 9
+WINDOW_SECONDS = 15.0
+"""Older samples are dropped, as long as `MIN_SAMPLES` remain."""
+CONVINCING = 0.9
+HOPELESS = 2.0
+"""Samples that are all below or above these multiples of a limit need no further ones."""
+
+
+@dataclass
+class StepTimer:
+    """The median duration of recent steps, which ignores single pauses such as a checkpoint's.
+
+    Attributes:
+        steps: The run's steps when the open sample began, or when the timer was restarted.
+        began: When the open sample began; None until the step of the restart has ended.
+        samples: When each sample began, and its seconds per step.
+    """
+
+    steps: int = 0
+    began: float | None = None
+    samples: list[tuple[float, float]] = field(default_factory=list)
+
+    def restart(self, steps: int) -> None:
+        """Forget the samples, and leave out the step that is under way."""
+        self.steps = steps
+        self.began = None
+        self.samples = []
+
+    def record(self, steps: int, ended: float, plain: float, periodic: float) -> bool:
+        """Record the run's progress; return True if that has completed a sample.
+
+        A median would ignore a validation like any other pause, although it recurs. So a sample that
+        lacks its part of such work is charged for it. If steps take 0.2 s, and a validation takes 10 s
+        every 100 steps, a sample of 0.2 s counts as 0.3 s, and one that has the validation stays as is.
+
+        Args:
+            steps: The number of steps so far.
+            ended: When the last of them ended.
+            plain: The duration of a step as the workers have measured it; 0 if unknown.
+            periodic: The largest `Speed.periodic` of the workers in use.
+        """
+        if steps <= self.steps:
+            return False
+        began = self.began
+        if began is not None:
+            if ended - began < SAMPLE_SECONDS:
+                return False
+            seconds = (ended - began) / (steps - self.steps)
+            charged = min(plain or seconds, seconds) + periodic
+            samples = [*self.samples, (began, max(seconds, charged))]
+            recent = sum(ended - start <= WINDOW_SECONDS for start, _ in samples)
+            self.samples = samples[-min(max(recent, MIN_SAMPLES), MAX_SAMPLES) :]
+        self.steps = steps
+        self.began = ended
+        return began is not None
+
+    @property
+    def seconds(self) -> float | None:
+        """The duration of a step, or None while there are too few samples."""
+        if len(self.samples) < MIN_SAMPLES:
+            return None
+        return median(seconds for _, seconds in self.samples)
+
+    @property
+    def latest(self) -> float:
+        """The seconds per step in the newest sample."""
+        return self.samples[-1][1]
+
+    def is_conclusive(self, limit: float) -> bool:
+        """Return False while more samples may change whether a step takes longer than ``limit``."""
+        span = self.samples[-1][0] - self.samples[0][0]
+        if len(self.samples) == MAX_SAMPLES or span >= WINDOW_SECONDS / 2:
+            return True
+        # A worker that has just returned may need some steps to warm up and to get its right share.
+        ratios = [seconds / limit for _, seconds in self.samples]
+        return max(ratios) < CONVINCING or min(ratios) > HOPELESS
