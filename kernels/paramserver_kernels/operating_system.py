@@ -471,6 +471,19 @@ def bind_to_interface(sock: socket.socket, interface: str) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.encode())
 
 
+def interface_bytes() -> dict[str, tuple[int, int]]:
+    """Return the bytes that each network interface but loopback has received and sent, by its name."""
+    if not IS_LINUX:
+        import psutil  # a dependency only on other systems
+
+        counters = psutil.net_io_counters(pernic=True).items()
+        totals = {name: (one.bytes_recv, one.bytes_sent) for name, one in counters}
+    else:
+        rows = [line.replace(":", " ").split() for line in _read("/proc/net/dev").splitlines()[2:]]
+        totals = {row[0]: (int(row[1]), int(row[9])) for row in rows}
+    return {name: total for name, total in totals.items() if name not in ("lo", "lo0")}
+
+
 def set_receive_low_watermark(sock: socket.socket, size: int) -> None:
     """Ask Linux to report a TCP socket as readable only once ``size`` bytes wait, or it has closed."""
     if IS_LINUX:

@@ -8,7 +8,7 @@ from pydantic import Field
 from typing_extensions import TypedDict
 
 from paramserver.config import FOLDER_PATTERN
-from paramserver.rpc import Count, RequestMessage, Seconds, TransferAverages, message
+from paramserver.rpc import Count, RequestMessage, Seconds, message
 
 Folder = Annotated[str, Field(pattern=FOLDER_PATTERN)]
 """One component of a path in the storage."""
@@ -164,6 +164,20 @@ class ShardRows(TypedDict):
     tables: dict[str, PrimaryRows]
 
 
+class LinkUsage(NamedTuple):
+    """The speed of a host's link, and how much a peer uses it.
+
+    Attributes:
+        rate: The bytes per second that the link can carry in its slower direction.
+        round_trip: The seconds of a round trip.
+        traffic: The bytes per second that the peer has recently sent.
+    """
+
+    rate: float
+    round_trip: Seconds
+    traffic: float
+
+
 class PeerHealth(NamedTuple):
     """One peer's observations about the cluster's health, which it sends in reply to a probe.
 
@@ -175,7 +189,7 @@ class PeerHealth(NamedTuple):
         accepts_few_shards: True if this peer started the cluster, and does not require a shard for
             each replica: it is a run's driver, or its ``cluster.replicas`` is not set.
         rows: Set by a shard that holds slices with sparse tables.
-        transfers: How long its recent transfers to each host took.
+        link: Set by the peer that measures its host's link.
     """
 
     unreachable: list[str]
@@ -183,7 +197,7 @@ class PeerHealth(NamedTuple):
     checkpoints: dict[str, RunCheckpoint | None]
     accepts_few_shards: bool = False
     rows: ShardRows | None = None
-    transfers: tuple[TransferAverages, ...] = ()
+    link: LinkUsage | None = None
 
 
 @message(1006)

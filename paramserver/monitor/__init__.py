@@ -5,6 +5,7 @@ commands that print its output are in `paramserver.cli` and `nodes.cli`.
 
 - `status` builds the status document, and serves it as a page, JSON and metrics. Start reading there.
 - `health` finds the cluster's problems and the peers that cause them.
+- `links` measures the link of each host.
 - `events` turns a run's events into progress displays and logs.
 - `tracking` writes learning curves to TensorBoard and MLflow.
 - `doctor` checks a machine and its connections to a cluster.
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from paramserver.monitor.doctor.checks.tune import tune_devices
     from paramserver.monitor.doctor.cluster import check_cluster
     from paramserver.monitor.doctor.dial_back import DialBackService
-    from paramserver.monitor.doctor.measurement import send_bytes
     from paramserver.monitor.doctor.report import report_devices
     from paramserver.monitor.doctor.rotation import send_fingerprints
     from paramserver.monitor.events.event_log import EventLog
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     )
     from paramserver.monitor.events.run_page import RunPage
     from paramserver.monitor.health.monitor import HealthMonitor
+    from paramserver.monitor.links.measurement import InterfaceCounters, send_bytes
+    from paramserver.monitor.links.meter import LinkMeter
     from paramserver.monitor.status.connections import HttpServer
     from paramserver.monitor.status.document import (
         ListedRun,

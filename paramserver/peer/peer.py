@@ -64,6 +64,8 @@ from paramserver.errors import ConfigurationError, NotReady, StorageFailed, Unsu
 from paramserver.monitor import (
     DialBackService,
     HealthMonitor,
+    InterfaceCounters,
+    LinkMeter,
     StatusBuilder,
     StatusServer,
     StatusServerFactory,
@@ -96,6 +98,7 @@ from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Applier, Reducer, Replicator, RowMemory, Shard, SliceStore
 from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
+from paramserver_kernels.operating_system import interface_bytes
 
 log = logging.getLogger(__name__)
 
@@ -119,6 +122,7 @@ class Peer:
             tries to connect for ``cluster.recovery_timeout``, if that exceeds ``cluster.timeout``.
         open_optimizer_device: Opens the device that applies updates; required for a shard.
         network: The transport; TCP by default.
+        interfaces: Reads the counters of this machine's network interfaces.
         clock: Returns monotonic seconds.
         open_page: Creates the status server; HTTP by default.
         storage: The cluster's durable storage, from
@@ -143,6 +147,7 @@ class Peer:
         waits_for_coordinator: bool = False,
         open_optimizer_device: Callable[[], OptimizerBackend] | None = None,
         network: Network | None = None,
+        interfaces: InterfaceCounters = interface_bytes,
         clock: Clock = time.monotonic,
         open_page: StatusServerFactory = StatusServer,
         storage: Directory | None = None,
@@ -201,7 +206,7 @@ class Peer:
         )
         self.handlers = self.requests.handlers
         self.requests.add(DialBackService(self._network).handlers)
-        self.requests.add({BytesRequest: partial(send_bytes, replicas=config.cluster.replicas)})
+        self.requests.add({BytesRequest: send_bytes})
         self._shard_memory = config.cluster.shard_memory or default_shard_memory()
         self.store = SliceStore(RowMemory(me.name, self._shard_memory))
         monitor = LinkMonitor(clock, config.cluster.failure_timeout)
@@ -255,13 +260,14 @@ class Peer:
             unreachable_from=self._unreachable_from,
             leader_address=self._leader_address,
         )
+        self._link_meter = LinkMeter(self._network, self.pool, self.view, interfaces, clock)
         self.health: HealthMonitor = HealthMonitor(
             me,
             self.view,
             self.store,
             self.runs,
             dials.unreachable,
-            self.pool.transfers,
+            self._link_meter.usage,
             clock,
             # A cluster with an embedded coordinator depends on one machine anyway.
             accepts_few_shards=self._hosts_coordinator
@@ -418,6 +424,7 @@ class Peer:
         yield coordinator.run(candidate=self._candidate)
         yield self._follow_map(stored, group)
         yield self.health.run(coordinator)
+        yield self._link_meter.run(coordinator)
         if self._own_state is not None:
             write = partial(write_saved_map, self._own_state)
             yield keep_map_saved(self.view, lambda saved: asyncio.to_thread(write, saved))

@@ -12,7 +12,6 @@ and the callers decide what to retry. Start reading at `network`, and then read 
     inprocess        the channel from a peer to itself
     receive_budget   bounds the memory of incoming request bodies
     dial_monitor     tracks the addresses that cannot be reached
-    transfer_times   measures how long transfers to each host take
     wire/            the format of frames and messages, and the handshake, without I/O
     tcp/             the implementation over TCP and Unix sockets, with TLS and shared memory
 """
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
     from paramserver.rpc.tcp.shared_memory import is_referenced
     from paramserver.rpc.tcp.sockets import is_local
     from paramserver.rpc.tcp.tls.certificates import issue_credential
-    from paramserver.rpc.transfer_times import TransferAverages, TransferTimes
     from paramserver.rpc.wire.codec import pack, unpack
     from paramserver.rpc.wire.frames import Limits
     from paramserver.rpc.wire.handshake import MAX_NAME, Identity

@@ -11,7 +11,6 @@ from weakref import WeakValueDictionary
 from paramserver.errors import ConnectionLost, Unreachable
 from paramserver.rpc.network import Channel, Network
 from paramserver.rpc.requests import Buffer
-from paramserver.rpc.transfer_times import TransferTimes
 from paramserver.rpc.wire.registry import RequestMessage
 
 A = TypeVar("A")
@@ -28,14 +27,9 @@ class ConnectionPool:
 
     Replication has a bulk connection of its own. A push that is canceled while it is being sent aborts
     its connection, which must not fail the replication of unrelated updates.
-
-    Attributes:
-        transfers: The durations of the requests on bulk connections. If a reply has a field ``held``,
-            the handler spent that many seconds waiting for other requests, and they are subtracted.
     """
 
     def __init__(self, network: Network) -> None:
-        self.transfers = TransferTimes()
         self._network = network
         self._channels: dict[_Key, Channel] = {}
         self._locks: MutableMapping[_Key, asyncio.Lock] = WeakValueDictionary()
@@ -144,9 +138,8 @@ class ConnectionPool:
                     address, timeout, bulk=bulk, replication=replication
                 )
                 timeout = max(deadline - loop.time(), 0.001)
-            started = loop.time()
             try:
-                reply = await channel.request(
+                return await channel.request(
                     message,
                     body,
                     timeout=timeout,
@@ -159,12 +152,6 @@ class ConnectionPool:
                 timeout = deadline - loop.time()
                 if not channel.closed or timeout <= 0:
                     raise
-            else:
-                if bulk:
-                    seconds = loop.time() - started - getattr(reply, "held", 0.0)
-                    size = sum([memoryview(piece).nbytes for piece in (*body, *(into or ()))])
-                    self.transfers.record(address, type(message), seconds, size)
-                return reply
 
     async def drop(self, address: str) -> None:
         """Close the connections to ``address`` and abort attempts to connect to it.

@@ -1110,3 +1110,31 @@ class SetTurnedAway(RequestMessage[Ack]):
 
     run: str
     workers: ReasonsByWorker
+
+
+@message(3070)
+class ReportLinkReply:
+    """Reply to `ReportLink`, from which a host decides when to measure again, and with whom.
+
+    Attributes:
+        step: The seconds of a recent step; 0 if unknown.
+        is_spare: True if the host is a spare host.
+        saves_traffic: True if the run communicates so rarely that a measurement would add much to it.
+        fastest: The fastest link of any other host.
+        slow_hosts: The hosts whose links are much slower than the fastest of all.
+    """
+
+    step: Duration
+    is_spare: bool
+    saves_traffic: bool
+    fastest: LinkSpeed | None
+    slow_hosts: list[str]
+
+
+@message(3071)
+class ReportLink(RequestMessage[ReportLinkReply]):
+    """Report the newest measurement of a host's link, or None before the first."""
+
+    run: str
+    host: Annotated[str, Field(max_length=300)]
+    link: LinkSpeed | None

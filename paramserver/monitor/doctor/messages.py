@@ -13,13 +13,7 @@ MAX_REPLY_BYTES = 16 << 20
 
 @message(6000)
 class BytesReply:
-    """Reply to `BytesRequest`; the body carries the payload.
-
-    Attributes:
-        replicas: The peer's ``cluster.replicas``, on which the traffic over its link depends.
-    """
-
-    replicas: Annotated[int, Field(gt=0)] = 1
+    """Reply to `BytesRequest`; the body carries the payload."""
 
 
 @message(6001)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from paramserver.base import run_loop
-from paramserver.monitor.doctor.measurement import send_bytes
 from paramserver.monitor.doctor.probe_process import MAX_SILENCE, ProbeChannel
+from paramserver.monitor.links.measurement import send_bytes
 from paramserver.rpc import Identity, Server
 
 

@@ -20,15 +20,13 @@ from paramserver.base import (
 from paramserver.cluster import Chain, LeaderView, Member, is_registered
 from paramserver.cluster.messages import (
     PROBLEM_KINDS,
+    LinkUsage,
     PeerHealth,
     Problem,
     ProblemKind,
     RunCheckpoint,
     ShardRows,
 )
-from paramserver.config import is_loopback
-from paramserver.monitor.health.slow_link import find_slow_host
-from paramserver.rpc import TransferAverages
 
 MAX_PROBLEMS_PER_KIND = 8
 MAX_NAMES = 3
@@ -37,6 +35,11 @@ MAX_PEERS = 16
 MAX_MESSAGE_LENGTH = 1000
 NEARLY_FULL = 0.9
 """A shard with sparse tables is reported once it uses this fraction of its memory."""
+SLOW_FACTOR = 3.0
+"""A link is slow if two other hosts have this multiple of its rate."""
+MIN_UTILIZATION = 0.2
+LONG_ROUND_TRIP = 0.02
+"""A slow link holds a run back if a shard uses `MIN_UTILIZATION` of it, or if it adds these seconds."""
 
 
 class HealthReport(BaseModel):
@@ -87,15 +90,15 @@ class HealthTracker:
 
     def __init__(self) -> None:
         self._since: dict[tuple[ProblemKind, str], float] = {}
-        self._transfers: dict[str, Sequence[TransferAverages]] = {}
+        self._links: dict[str, LinkUsage | None] = {}
 
     def assess(self, evidence: Evidence, now: float) -> list[Problem]:
         """Return the cluster's problems at ``now`` (monotonic seconds), the most serious first."""
-        # A leader behind the slow link gets many replies late. If it forgot their senders' transfers
+        # A leader behind the slow link gets many replies late. If it forgot their senders' links
         # meanwhile, the finding would never last through its grace period.
-        latest = self._transfers | {name: one.transfers for name, one in evidence.reports.items()}
-        self._transfers = {name: latest[name] for name in evidence.view.present if name in latest}
-        findings = _Assessment(evidence, self._transfers).findings()
+        latest = self._links | {name: one.link for name, one in evidence.reports.items()}
+        self._links = {name: latest.get(name) for name in evidence.view.present}
+        findings = _Assessment(evidence, self._links).findings()
         self._since = {one[:2]: self._since.get(one[:2], now) for one in findings}
         subjects: dict[tuple[ProblemKind, str, tuple[str, ...]], list[str]] = {}
         for kind, subject, text, peers in findings:
@@ -125,12 +128,10 @@ def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
 
 
 class _Assessment:
-    """Derives the findings from one snapshot of the evidence, and each peer's latest transfers."""
+    """Derives the findings from one snapshot of the evidence, and each peer's latest link."""
 
-    def __init__(
-        self, evidence: Evidence, transfers: Mapping[str, Sequence[TransferAverages]]
-    ) -> None:
-        self._transfers = transfers
+    def __init__(self, evidence: Evidence, links: Mapping[str, LinkUsage | None]) -> None:
+        self._links = links
         self._evidence = evidence
         self._view = view = evidence.view
         self._shards = [p for _, p in sorted(view.present.items()) if "shard" in p.roles]
@@ -153,21 +154,15 @@ class _Assessment:
         return [*self._replication(), *self._reachability(), *self._memory(), *self._slow_link()]
 
     def _slow_link(self) -> Iterator[_Finding]:
-        view, evidence = self._view, self._evidence
-        if not view.map.runs or evidence.leader not in view.present:
+        view = self._view
+        links = {view.present[name].member.host: one for name, one in self._links.items() if one}
+        if not view.map.runs or len(links) < 3:
             return
-        # A peer that answers the leader's probes on loopback is on the leader's host.
-        local = view.present[evidence.leader].member.host
-        hosts = {name: peer.member.host for name, peer in view.present.items()}
-        reports = [
-            (local if is_loopback(hosts[name]) else hosts[name], transfers)
-            for name in sorted(self._transfers)
-            for transfers in self._transfers[name]
-        ]
+        fast = sorted(links.values())[-2]
+        slow = {host for host, link in links.items() if _holds_back(link, fast)}
         holders = {member for chain in view.map.chains for member in chain.members}
         holders.update(view.map.reducing_shards)
-        slow = find_slow_host(reports, {member.host for member in holders})
-        for name in sorted(member.name for member in holders if member.host == slow):
+        for name in sorted(member.name for member in holders if member.host in slow):
             text = (
                 "its slow link holds training back; to keep slices off it, restart it with a "
                 "cluster.placement_group of its own"
@@ -261,6 +256,12 @@ class _Assessment:
         if any(report.accepts_few_shards for report in self._evidence.reports.values()):
             return None
         return f"{shards}: start another, or lower cluster.replicas", ()
+
+
+def _holds_back(link: LinkUsage, fast: LinkUsage) -> bool:
+    is_busy = link.traffic >= MIN_UTILIZATION * link.rate
+    is_far = link.round_trip >= fast.round_trip + LONG_ROUND_TRIP
+    return SLOW_FACTOR * link.rate < fast.rate and (is_busy or is_far)
 
 
 def _names(names: Sequence[str]) -> str:

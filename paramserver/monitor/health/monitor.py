@@ -29,6 +29,7 @@ from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, M
 from paramserver.cluster.messages import (
     GetHealth,
     GetHealthReply,
+    LinkUsage,
     PeerHealth,
     PrimaryRows,
     Problem,
@@ -45,7 +46,7 @@ from paramserver.monitor.health.assessment import (
     merge_problems,
 )
 from paramserver.monitor.health.row_usage import estimate_row_bytes, have_same_slices, limit_reports
-from paramserver.rpc import Request, Response, TransferTimes, collect_handlers, handles
+from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.scheduler import FollowDocument, SchedulerHost, checkpoint_age
 from paramserver.shard import SliceStore
 
@@ -64,7 +65,7 @@ class HealthMonitor:
         store: This peer's slices.
         runs: The schedulers that this peer serves.
         unreachable: Returns the addresses that this peer keeps failing to connect to.
-        transfers: The times of this peer's pushes, pulls and replication.
+        link: Returns the figures of this host's link, if this peer measures it.
         clock: Returns monotonic seconds.
         accepts_few_shards: See `PeerHealth`.
 
@@ -79,7 +80,7 @@ class HealthMonitor:
     store: SliceStore
     runs: SchedulerHost
     unreachable: Callable[[], list[str]]
-    transfers: TransferTimes
+    link: Callable[[], LinkUsage | None]
     clock: Clock
     accepts_few_shards: bool
 
@@ -196,7 +197,7 @@ class HealthMonitor:
             checkpoints,
             self.accepts_few_shards,
             self._own_rows(),
-            self.transfers.averages(self.clock()),
+            self.link(),
         )
         has_candidate = any(not member.driver for member in coordinator.members.current.values())
         expects_leader = has_candidate and coordinator.state == "connected"

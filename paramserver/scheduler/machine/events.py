@@ -18,6 +18,7 @@ from paramserver.scheduler.messages import (
     LearnFile,
     Leave,
     Report,
+    ReportLink,
     RequestCheckpoint,
     RequestPull,
     ResumeRun,
@@ -153,7 +154,7 @@ Observation = (
 )
 """The events that the scheduler's service creates itself."""
 
-Event = WorkerRequest | ControlRequest | Observation
+Event = WorkerRequest | ReportLink | ControlRequest | Observation
 
 Query = AwaitPlan | AwaitSnapshot | AwaitStep | FetchEvalStats
 """The requests that only read the state of one kind of run. They are not events."""

@@ -24,6 +24,7 @@ from paramserver.scheduler.messages import (
     Heartbeat,
     Leave,
     Report,
+    ReportLink,
     RequestCheckpoint,
     SetSafeguard,
     StopRun,
@@ -46,6 +47,9 @@ def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
             run.workers.record_heartbeat(peer := PeerId(event.worker, event.incarnation), now)
             if event.transferring and peer in run.workers.active:
                 run.workers.active[peer].transferred_at = now
+        case ReportLink():
+            if event.link is not None:
+                run.workers.links[event.host] = event.link
         case Disconnected():
             run.workers.connection_lost(PeerId(event.worker, event.incarnation), now)
         case Suspected():

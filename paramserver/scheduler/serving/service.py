@@ -73,6 +73,7 @@ from paramserver.scheduler.messages import (
     Leave,
     PullPermit,
     Report,
+    ReportLink,
     RequestPull,
     RunStatus,
     WatchRun,
@@ -81,6 +82,7 @@ from paramserver.scheduler.messages import (
 from paramserver.scheduler.replicated.replicated_run import ReplicatedRun
 from paramserver.scheduler.run_document import RunDocument
 from paramserver.scheduler.serving.evictions import Evictions
+from paramserver.scheduler.serving.links import reply_to_link_report
 from paramserver.scheduler.serving.long_poll import LongPolls, Reply
 from paramserver.scheduler.serving.placement import is_moving
 from paramserver.scheduler.serving.probes import ShardProbes, responds
@@ -477,6 +479,13 @@ class SchedulerService:
         self._check_worker(request)
         result = await self._long_poll(self._pulling, query)
         return Response(result or PullPermit(ready=False, min_step=0))
+
+    @handles(ReportLink)
+    def _report_link(self, request: Request[ReportLink]) -> Response:
+        report = request.message
+        if report.link not in (None, self.run.workers.links.get(report.host)):
+            self.handle(report)  # if a failover loses it, the host's next report repeats it
+        return Response(reply_to_link_report(self.run, report.host))
 
     def _worker_event(self, request: Request[Heartbeat | Leave]) -> HandlerResult:
         self._check_worker(request)

@@ -167,6 +167,7 @@ class Member:
             join=cluster.address if self is not cluster.host else None,
             candidate=self.candidate or self.shard,
             open_optimizer_device=partial(open_optimizer_device, "numpy") if self.shard else None,
+            interfaces=lambda: cluster.fabric.interface_bytes(self.name),
             network=self.network(Identity(cluster.config.cluster.name, *me)),
             clock=loop.time,
             open_page=show,

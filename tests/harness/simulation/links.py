@@ -20,6 +20,7 @@ from paramserver.errors import (
     ParamserverError,
     Unreachable,
 )
+from paramserver.monitor.doctor.messages import BytesRequest
 from paramserver.rpc.incoming import IncomingRequests
 from paramserver.rpc.receive_budget import ReceiveBuffer
 from paramserver.rpc.requests import Buffer, Request, Response, byte_view, from_failure
@@ -78,8 +79,7 @@ class End:
             return
         size = sum(len(arg) for arg in args if isinstance(arg, bytes))
         sent = fabric.sent(self.process, size if self.link.bulk else 0)
-        for uplink in fabric.uplinks:
-            sent = uplink.carry(self.process.name, self.other.process.name, size, sent)
+        sent = fabric.carry(self.process.name, self.other.process.name, size, sent)
         self._arrives = max(self._arrives, sent + fabric.delay())
         if sent > self._loop.time():
             self.body_arrives = self._arrives
@@ -268,7 +268,8 @@ class ClientEnd(End):
         if self.closed:
             raise self._lost()
         self.mark_active()
-        self.link.bulk |= bool(body or into) and not message.control
+        if not isinstance(message, BytesRequest):
+            self.link.bulk |= bool(body or into) and not message.control
         self._number = number = self._number + 1
         future = self._loop.create_future()
         timer = self._loop.call_later(max(timeout, 0), self._on_timeout, number, message, timeout)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -39,14 +39,18 @@ class Uplink:
     delay: float
     rate: float
     _idle_at: dict[bool, float] = field(default_factory=dict)
+    _queued: Counter[bool] = field(default_factory=Counter)
 
-    def carry(self, sender: str, receiver: str, size: int, now: float) -> float:
-        """Return when a message that arrives at ``now`` has passed, if it has to."""
-        outbound = sender in self.names
-        if outbound == (receiver in self.names):
-            return now
+    def carried(self, now: float, *, outbound: bool) -> int:
+        """Return the bytes that have passed in one direction."""
+        backlog = max(self._idle_at.get(outbound, now) - now, 0.0)
+        return self._queued[outbound] - int(backlog * self.rate)
+
+    def enqueue(self, size: int, now: float, *, outbound: bool) -> float:
+        """Return when a message that arrives at ``now`` has left the queue."""
+        self._queued[outbound] += size
         self._idle_at[outbound] = max(self._idle_at.get(outbound, now), now) + size / self.rate
-        return self._idle_at[outbound] + self.delay
+        return self._idle_at[outbound]
 
 
 class Fabric:
@@ -99,6 +103,21 @@ class Fabric:
         start = max(self._sent.get(process.name, now), now)
         self._sent[process.name] = start + size / self.bandwidth
         return self._sent[process.name]
+
+    def carry(self, sender: str, receiver: str, size: int, now: float) -> float:
+        """Return when a message has passed the uplinks on its way, which its packets use at once."""
+        path = [one for one in self.uplinks if (sender in one.names) != (receiver in one.names)]
+        ends = [one.enqueue(size, now, outbound=sender in one.names) for one in path]
+        return max(ends, default=now) + sum(one.delay for one in path)
+
+    def interface_bytes(self, name: str) -> dict[str, tuple[int, int]]:
+        """Return the bytes that each uplink of the process ``name`` has received and sent."""
+        now = self.loop.time()
+        return {
+            str(index): (uplink.carried(now, outbound=False), uplink.carried(now, outbound=True))
+            for index, uplink in enumerate(self.uplinks)
+            if name in uplink.names
+        }
 
     def free_port(self) -> int:
         """Return a port that has never been used."""

@@ -173,6 +173,7 @@ async def _measure(
             end = await first_push_of(WARMUP_STEPS + STEPS)
     except TimeoutError:
         raise InvariantViolation(f"the run stalled: {training}, {run.state}") from None
+    fabric.traffic.pop("BytesRequest", None)  # the first measurement of the links is no step's cost
     costs: dict[str, Cost] = {}
     for request, traffic in fabric.traffic.items():
         frames, size = costs.get(component := COMPONENTS.get(request, OTHER), (0, 0))

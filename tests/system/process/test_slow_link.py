@@ -17,7 +17,9 @@ from tests.harness.process import Running
 NEIGHBOR_ADDRESS = "10.77.0.3"
 JOIN = f"{NEAR_ADDRESS}:7000"
 TBF = "root tbf rate 2mbit burst 4kb latency 200ms"
-EPOCHS, STEPS_PER_EPOCH, MODEL_BYTES = 6, 40, 4 * 4810
+EPOCHS = 40
+STEPS_PER_EPOCH = 40
+MODEL_BYTES = 4 * 4810
 ONE_MODEL_PER_STEP = EPOCHS * STEPS_PER_EPOCH * MODEL_BYTES
 
 

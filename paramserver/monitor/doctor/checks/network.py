@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from paramserver.errors import ParamserverError
 from paramserver.monitor.doctor.checks.devices import format_number
 from paramserver.monitor.doctor.findings import Findings
-from paramserver.monitor.doctor.measurement import measure_link
+from paramserver.monitor.doctor.messages import MAX_REPLY_BYTES
 from paramserver.monitor.doctor.probe_process import start_probe
+from paramserver.monitor.links.measurement import LinkProbe
 from paramserver.rpc import Identity, connect
 
 PROBE_MODULE = "paramserver.monitor.doctor.network_probe"
@@ -24,7 +26,9 @@ async def check_network(findings: Findings) -> None:
             address = (await probe.receive())["address"]
             connection = await connect(address, IDENTITY, b"", timeout=TIMEOUT)
             try:
-                link = await measure_link(connection, TIMEOUT)
+                link = LinkProbe(connection, TIMEOUT, time.perf_counter)
+                seconds = await link.round_trip()
+                speed = await link.rate(seconds, MAX_REPLY_BYTES, upload=False)
             finally:
                 await connection.close()
     except TimeoutError:
@@ -32,5 +36,6 @@ async def check_network(findings: Findings) -> None:
     except (ParamserverError, OSError) as error:
         findings.problem(f"the network benchmark failed: {error}")
     else:
-        trip, rate = format_number(1e6 * link.round_trip), format_number(link.rate / 1e9)
+        trip = format_number(1e6 * seconds)
+        rate = format_number(speed / 1e9)
         findings.ok(f"{trip} µs per round trip, {rate} GB/s between two processes")
