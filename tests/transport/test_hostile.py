@@ -7,9 +7,11 @@ import re
 import struct
 import zlib
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from paramserver.base import cancel_and_wait
 from paramserver.errors import (
     AuthenticationFailed,
     ConnectionLost,
@@ -21,6 +23,7 @@ from paramserver.errors import (
 )
 from paramserver.rpc.receive_budget import ReceiveBudget
 from paramserver.rpc.requests import Request
+from paramserver.rpc.tcp.connection import Connection
 from paramserver.rpc.tcp.dial import connect
 from paramserver.rpc.tcp.server import Server
 from paramserver.rpc.wire.frames import FRAME_VERSION, PROTOCOL, Flags, Header, compute_checksum
@@ -355,6 +358,28 @@ async def test_cancel_during_handshake_leaks_nothing() -> None:
         with pytest.raises(asyncio.CancelledError):
             await connecting
         await asyncio.wait_for(ended.wait(), 5)
+
+
+@both_loops
+async def test_cancel_at_any_moment_of_connecting_leaves_no_handshake_timer() -> None:
+    created: list[Connection] = []
+
+    def create(*args: Any, **options: Any) -> Connection:
+        created.append(Connection(*args, **options))
+        return created[-1]
+
+    async def mute(raw: Raw) -> None:
+        await raw.rest()
+
+    async with raw_server(mute, handshake_first=False) as address:
+        with mock.patch("paramserver.rpc.tcp.dial.Connection", create):
+            for turns in range(20):
+                connecting = asyncio.create_task(connect(address, YOU, SECRET, timeout=5))
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                await cancel_and_wait(connecting)
+    assert created
+    assert all(connection.closed for connection in created)
 
 
 # A malicious server

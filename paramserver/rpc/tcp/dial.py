@@ -97,8 +97,13 @@ async def _connect(
     loop = asyncio.get_running_loop()
     credentials = load_credentials(secret, tls)
 
+    connection: Connection | None = None
+
     def create_protocol() -> Connection:
-        return Connection(
+        # If connecting is cancelled, uvloop closes the transport without telling the protocol, whose
+        # handshake timer would later write to it. So the handlers below must be able to abort it.
+        nonlocal connection
+        connection = Connection(
             ClientHandshake(identity, secret, idle_timeout),
             credentials,
             limits if limits is not None else Limits(),
@@ -106,8 +111,8 @@ async def _connect(
             handshake_timeout=min(idle_timeout, HANDSHAKE_TIMEOUT),
             traffic=traffic,
         )
+        return connection
 
-    connection: Connection | None = None
     tcp_sock = None
     needs_tcp = routes.needs_tunnel(address) or isinstance(secret, ClientCredential)
     try:
