@@ -25,6 +25,7 @@ from paramserver.cluster.messages import LinkUsage
 from paramserver.config import is_loopback
 from paramserver.errors import ParamserverError
 from paramserver.monitor.links.measurement import (
+    ENOUGH_SECONDS,
     SMALL_TRANSFER,
     TRIP_NOISE,
     InterfaceCounters,
@@ -45,6 +46,8 @@ TOLERANCE = 1.3
 """A rate confirms an expected one unless it is lower by this factor."""
 GIGABIT = LinkSpeed(byte=1 / 110e6)
 """What a host expects until it knows better."""
+BUSY = 0.2
+"""If a peer uses this fraction of a link, its own traffic may have delayed every ping."""
 AMPLE_HEADROOM = 20
 """A link cannot have slowed the steps down if its rate is this multiple of the peer's traffic."""
 
@@ -147,15 +150,21 @@ class LinkMeter:
         expected = self._link or usual
         good = 1 / expected.byte / TOLERANCE
         found = _BestResults()
-        for index, address in enumerate(islice(cycle(partners), MAX_PARTNERS)):
-            is_check = occasion == "check" and index == 0
-            largest = SMALL_TRANSFER if is_check else self._schedule.largest_transfer
+        largest = self._schedule.largest_transfer
+        attempts = [(address, largest) for address in islice(cycle(partners), MAX_PARTNERS)]
+        if occasion == "check":
+            attempts.insert(0, (partners[0], SMALL_TRANSFER))
+        for index, (address, size) in enumerate(attempts):
+            if occasion == "check" and index == 1 and found.rate * ENOUGH_SECONDS < SMALL_TRANSFER:
+                continue  # the check was slow enough to be a full measurement with this partner
             try:
-                await self._measure(address, largest, expected.round_trip, found)
+                await self._measure(address, size, expected.round_trip, found)
             except ParamserverError as error:
                 log.debug("cannot measure the link to %s: %s", address, error)
+            if self._link is not None and self._traffic >= BUSY * found.rate:
+                found.round_trip = min(found.round_trip, self._link.round_trip)
             if found.round_trip <= TOLERANCE * expected.round_trip + TRIP_NOISE:
-                if is_check and found.rate > AMPLE_HEADROOM * self._traffic:
+                if size == SMALL_TRANSFER and found.rate > AMPLE_HEADROOM * self._traffic:
                     return
                 if found.rate >= good:
                     break

@@ -21,8 +21,8 @@ MAX_CREDIT = 8 * USUAL_COST
 MIN_INTERVAL = 10.0
 SPARE_INTERVAL = 20.0
 STEP_CHANGE = 1.15
-STEP_CHANGE_PER_DEBT = 0.25
-"""Steps must differ by the factor `STEP_CHANGE`, plus this for each `USUAL_COST` owed."""
+STEP_CHANGE_PER_DEBT = 0.15
+"""Steps must differ by the factor `STEP_CHANGE`, plus this for each check that is not paid off."""
 MAX_DOUBTS = 2
 """How often a host repeats a measurement that is far below another host's."""
 
@@ -35,7 +35,7 @@ class LinkSchedule:
 
     def __init__(self) -> None:
         self._credit = 0.0
-        self._debt = 0.0  # only of the measurements that the step time has caused
+        self._debt = 0.0  # each check adds `USUAL_COST`
         self._measured_at = -math.inf
         self._steps: deque[float] = deque(maxlen=2)
         self._usual_step = 0.0
@@ -56,7 +56,7 @@ class LinkSchedule:
         self._credit = max(self._credit - cost, -USUAL_COST)
         self._measured_at = now
         if occasion == "check":
-            self._debt += min(cost, USUAL_COST)
+            self._debt += USUAL_COST
 
     def next_occasion(
         self, run: ReportLinkReply, now: float, *, is_known: bool, is_slow: bool

@@ -12,6 +12,11 @@ from tests.harness.simulation.lab import BOTH, MBIT, Lab, endless, simulate
 from tests.harness.simulation.network import Uplink
 
 
+@pytest.fixture(autouse=True)
+def _steady_latency(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.harness.simulation.network.MAX_LATENCY", 0.0005)
+
+
 async def start(lab: Lab, mbit: list[int], directory: Path) -> list[Uplink]:
     links = [lab.connect((0.0, rate * MBIT), index) for index, rate in enumerate(mbit)]
     await lab.start()
