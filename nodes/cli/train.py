@@ -35,7 +35,14 @@ from paramserver.base import (
 from paramserver.checkpoint import BEST_FILE
 from paramserver.cli import Signals, call_at_exit, cluster_option, interruptible
 from paramserver.errors import UserError
-from paramserver.monitor import ProgressDisplay, ProgressMode, in_terminal, open_progress
+from paramserver.monitor import (
+    ProgressDisplay,
+    ProgressMode,
+    count_contributors,
+    in_terminal,
+    open_progress,
+    summarize_speed,
+)
 from paramserver.scheduler import describe_gaps
 from paramserver.training import Result, read_validation
 from paramserver_kernels.engine.optimizer import OPTIMIZERS
@@ -371,7 +378,7 @@ def _print_result(result: Result) -> None:
         if result.version is not None:
             when = f"at version {result.version}, after"
         print(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
-        workers = len(result.time_breakdown["workers"]) if result.time_breakdown else 0
+        workers = count_contributors(result)
         where = f" on {pluralize(workers, 'worker')}" if workers else ""
         device = f" ({result.device})" if result.device is not None else ""
         print(
@@ -407,5 +414,5 @@ def _print_result(result: Result) -> None:
         print(escape_controls(f"this run is not bit-identical to others: {reasons}"))
     if result.approximation is not None:
         print(result.approximation)
-    if result.bottleneck is not None:
-        print(result.bottleneck)
+    for line in summarize_speed(result):
+        print(escape_controls(line))

@@ -18,7 +18,6 @@ the run of a script. Start reading at `settings`, and then read `session`.
     remote_output   keeps a run's directory in an object store
     cache           a machine's size-bounded cache of datasets and of projects' snapshots
     locations       the names of a run's input files, and the parsing of paths
-    advice          tells the user where the time went
     progress_bar    shows the progress of a slow stage outside training
     sampling        deterministic shuffling and sampling
 """
@@ -28,7 +27,6 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from nodes.run.advice import check_rounds
     from nodes.run.auto_resume import AUTO, finished_result, resume_source
     from nodes.run.cache import (
         NESTED_SIZE_FILE,

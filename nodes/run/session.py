@@ -20,7 +20,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
-from nodes.run.advice import explain_speed
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
 from nodes.run.options import resume_options
 from nodes.run.peers import (
@@ -369,15 +368,7 @@ class Session(ABC, Generic[P]):
                 if result.status != "done" and self._plan is not None:
                     result.resume = self._plan.resume_command(self.directory, *self._remedy)
                 result.history = history.columns()
-                result.bottleneck = self._explain_speed()
                 stream.end(result)
-
-    def _explain_speed(self) -> str | None:
-        """Return a description of where the run's time went, for ``Result.bottleneck``, or None."""
-        result = self.result
-        if result.time_breakdown is None or result.status == "failed":
-            return None
-        return explain_speed(result.time_breakdown["total"], result.seconds)
 
     def _earlier_history(self) -> History:
         history = History()

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from paramserver.monitor.events.peer_log import log_cluster_events
     from paramserver.monitor.events.progress import (
         ProgressDisplay,
-        format_shares,
         in_foreground,
         in_terminal,
     )
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
         with_row_progress,
     )
     from paramserver.monitor.events.run_page import RunPage
+    from paramserver.monitor.events.speed import count_contributors, summarize_speed
     from paramserver.monitor.health.monitor import HealthMonitor
     from paramserver.monitor.links.measurement import InterfaceCounters, send_bytes
     from paramserver.monitor.links.meter import LinkMeter

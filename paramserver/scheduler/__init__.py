@@ -8,10 +8,11 @@ which runs start or which workers a run gets (see `paramserver.cluster.leader`).
     serving/        turns requests into events, and carries out the resulting instructions
     replicated/     sends the log of events to the backups
     machine/        the state machine of each kind of run: its phases, and the handling of each event
+    explanation/    says why a run is as fast as it is, and which setting would help
     dispatch/       divides examples among workers in BSP, SSP and ASP, and for evaluation
     spares/         decides which workers a run is faster without
     state/          records of workers, statistics, validations and user-visible events
-    advice          the names by which error messages refer to a run's settings
+    advice          the settings that warnings and error messages suggest
     messages        the requests and replies that workers, drivers and operators exchange with it
     run_document    the format of a run's status
     gaps            the steps whose work was lost with a script's main worker
@@ -24,7 +25,7 @@ from typing import TYPE_CHECKING
 from paramserver.base.exports import lazy_exports
 
 if TYPE_CHECKING:
-    from paramserver.scheduler.advice import microbatches_option
+    from paramserver.scheduler.advice import check_rounds, microbatches_option
     from paramserver.scheduler.dispatch.evaluation import Split, evaluation_ranges
     from paramserver.scheduler.dispatch.ranges import MAX_RESERVED
     from paramserver.scheduler.gaps import Gap, describe_gaps, merge_gaps
@@ -34,8 +35,11 @@ if TYPE_CHECKING:
     from paramserver.scheduler.run_document import (
         EpochEnd,
         FollowDocument,
+        HostGain,
         JournalEvent,
         RunDocument,
+        SpareDocument,
+        SpeedDocument,
         TimeBreakdownDocument,
         TimeDocument,
         ValidationEnd,
@@ -43,6 +47,7 @@ if TYPE_CHECKING:
         WorkerDocument,
         checkpoint_age,
         epoch_ends,
+        workers_in_use,
     )
     from paramserver.scheduler.state.early_stopping import exploded, exploded_since_pretraining
 else:

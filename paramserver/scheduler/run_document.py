@@ -253,6 +253,63 @@ class TimeBreakdownDocument(TypedDict):
     workers: dict[str, TimeDocument]
 
 
+class SpareDocument(TypedDict):
+    """Why a worker is a spare, and the seconds until it is reconsidered; None after the run."""
+
+    reason: str
+    retry_seconds: float | None
+
+
+class HostGain(TypedDict):
+    """What a host in use adds to the speed of a run.
+
+    Attributes:
+        name: The name of its first worker.
+        speedup: The run's speed, divided by its estimated speed without the host.
+    """
+
+    name: str
+    speedup: float
+
+
+class AdviceDocument(TypedDict):
+    """The one setting that would speed up a run most.
+
+    Attributes:
+        setting: What to pass on the command line, or to change in the script.
+        speedup: The estimated factor by which the examples per second would rise.
+        changes_learning: True if the setting changes the model by more than rounding.
+        message: All of this in one line.
+    """
+
+    setting: str
+    speedup: float
+    changes_learning: bool
+    message: str
+
+
+StepLimit = Literal["compute", "fixed", "transfer", "latency", "overhead"]
+"""A part of a step: one of `StepCost`, or the measured time that those parts do not account for."""
+
+
+class SpeedDocument(TypedDict):
+    """Why a run is as fast as it is. Only `step_seconds` is measured; the other figures are estimates.
+
+    Attributes:
+        step_seconds: The duration of a recent step.
+        limit: The largest part of that step.
+        message: Both in one line, which names the host that causes the limit.
+        hosts: The hosts in use, the most useful first; empty if there is only one.
+        advice: None if no setting would help much.
+    """
+
+    step_seconds: float
+    limit: StepLimit
+    message: str
+    hosts: list[HostGain]
+    advice: AdviceDocument | None
+
+
 class FileScore(TypedDict):
     """The `metrics` of a file before it was learned, and the `version` that learning it gave."""
 
@@ -313,6 +370,8 @@ class RunDocument(TypedDict):
         elapsed: Time since the attempt started.
         seconds: Training time over all attempts, excluding validation.
         longest_pause: Longest time between two steps.
+        speed: The latest explanation of the speed. It is None at first, for a single worker, and in
+            the modes that the model of a step does not cover.
         loss: Training loss of the last epoch, or of recent examples during the first epoch.
         metrics: Training metrics of recent examples, or of the last epoch once training has ended.
         test_metrics: Metrics on the test data; empty until the final evaluation has finished.
@@ -321,6 +380,7 @@ class RunDocument(TypedDict):
         curves: The "training" and "validation" curves.
         events: The most recent events of this attempt, ordered by sequence number.
         crash_risk: What the loss of the only host in use would cost, if the others are spare hosts.
+        spares: The workers that are set aside, by name. They may also be among the `workers`.
         stragglers: Why each straggling worker is making no progress, by name.
         evicted: Why each absent worker was removed from the run, by name.
         eviction_causes: The cause of each entry of `evicted`.
@@ -357,6 +417,7 @@ class RunDocument(TypedDict):
     seconds: float
     longest_pause: float
     time_breakdown: TimeBreakdownDocument
+    speed: SpeedDocument | None
     samples_per_second: float
     loss: float | None
     metrics: Metrics
@@ -373,6 +434,7 @@ class RunDocument(TypedDict):
     checkpoint: CheckpointDocument
     crash_risk: str | None
     workers: dict[str, WorkerDocument]
+    spares: dict[str, SpareDocument]
     stragglers: dict[str, str]
     evicted: dict[str, str]
     eviction_causes: dict[str, EvictionCause]
@@ -382,6 +444,11 @@ class RunDocument(TypedDict):
     not_bit_identical: list[str]
     turned_away: dict[str, str]
     follow: FollowDocument | None
+
+
+def workers_in_use(run: RunDocument) -> list[str]:
+    """Return the names of a run's active workers that are not spares."""
+    return [name for name in run["workers"] if name not in run["spares"]]
 
 
 def checkpoint_age(run: RunDocument) -> float:

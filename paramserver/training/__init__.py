@@ -111,7 +111,6 @@ if TYPE_CHECKING:
         Transfers,
     )
     from paramserver.training.transfer import MAX_REQUESTS, OnProgress, Pending, RangedTransfer
-    from paramserver.training.worker.diloco import CALL_SECONDS
     from paramserver.training.worker.role import WorkerRole
 else:
     __getattr__ = lazy_exports(__name__)

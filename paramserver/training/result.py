@@ -9,7 +9,14 @@ from typing import Any
 from paramserver.base import encode_json, write_atomic
 from paramserver.checkpoint import Checkpoint, ObjectUrl, parse_location
 from paramserver.errors import NotReady, ParamserverError, TryAgain, error_class
-from paramserver.scheduler import Gap, RunDocument, TimeBreakdownDocument, Validations
+from paramserver.scheduler import (
+    Gap,
+    RunDocument,
+    SpeedDocument,
+    TimeBreakdownDocument,
+    Validations,
+    workers_in_use,
+)
 from paramserver_kernels.errors import KernelError
 
 RESULT_FILE = "result.json"
@@ -36,8 +43,9 @@ class Result:
         samples_per_second: Mean training throughput.
         time_breakdown: Seconds of ``compute``, ``network`` and ``waiting`` in the last attempt, in
             ``total`` and for each of the ``workers``; None if the run never started.
-        bottleneck: One line that says what the workers spent most of their time on; None after less
-            than a minute of training.
+        speed: What each of the ``hosts`` added, the ``limit`` of a step, and the ``advice`` that would
+            help most. It is None for a short run, a single worker, and modes other than plain BSP.
+        spares: The reason for each worker that was a spare at the end, by name.
         approximation: If the run uses compression or DiLoCo, one line that says which guarantee it
             gives up.
         loss: Training loss of the last epoch.
@@ -93,7 +101,8 @@ class Result:
     longest_pause: float = 0.0
     samples_per_second: float = 0.0
     time_breakdown: TimeBreakdownDocument | None = None
-    bottleneck: str | None = None
+    speed: SpeedDocument | None = None
+    spares: dict[str, str] = field(default_factory=dict)
     approximation: str | None = None
     loss: float | None = None
     objective: float | None = None
@@ -143,13 +152,15 @@ class Result:
         self.not_bit_identical = list(run["not_bit_identical"])
         self.turned_away = run["turned_away"] | self.turned_away
         self.time_breakdown = run["time_breakdown"]
+        self.speed = run["speed"]
+        self.spares = {name: spare["reason"] for name, spare in run["spares"].items()}
         self.metrics = dict(run["test_metrics"])
         self.test_loss, self.accuracy = self.metrics.get("loss"), self.metrics.get("accuracy")
         self.version = run["follow"]["version"] if run["follow"] else self.version
         validation = run["validation"]
         if validation["last"] is not None:
             self.validation = {"last": validation["last"], "best": validation["best"]}
-        devices = {worker["device"] for worker in run["workers"].values()}
+        devices = {run["workers"][name]["device"] for name in workers_in_use(run)}
         if devices:
             self.device = "; ".join(sorted(devices))  # a name may contain commas
         self.staleness = {key: run["staleness"][key] for key in ("mean", "max", "versions_mean")}

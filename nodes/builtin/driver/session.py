@@ -32,7 +32,6 @@ from nodes.run import (
     RECIPE_HEADER,
     Session,
     check_reserved_gpus,
-    check_rounds,
     describe_changes,
     plan_peers,
     with_peer_per_gpu,
@@ -48,6 +47,7 @@ from paramserver.errors import (
     Unavailable,
     UserError,
 )
+from paramserver.scheduler import check_rounds
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
 from paramserver_kernels.operating_system import allowed_cores

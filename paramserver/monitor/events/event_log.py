@@ -21,10 +21,10 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from paramserver.base import Clock, echo, encode_json
-from paramserver.scheduler import RunDocument
+from paramserver.scheduler import RunDocument, workers_in_use
 from paramserver.training import Event
 
 PROGRESS_INTERVAL = 1.0
@@ -114,7 +114,8 @@ class EventLog:
             "learning_rate": run.get("learning_rate"),
             "staleness": run["staleness"]["mean"] if run else 0.0,
             "samples_per_second": run.get("samples_per_second", 0.0),
-            "workers": len(run.get("workers", ())),
+            "workers": len(workers_in_use(cast(RunDocument, run))) if run else 0,
+            "spares": len(run.get("spares", ())),
             **({"version": run["follow"]["version"]} if run.get("follow") else {}),
             **({"pretraining": run["pretraining"]} if run.get("pretraining") else {}),
             **event,

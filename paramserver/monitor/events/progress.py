@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from paramserver.base import Clock, pluralize
-from paramserver.scheduler import EpochEnd, RunDocument, TimeDocument
+from paramserver.scheduler import EpochEnd, RunDocument, TimeDocument, workers_in_use
 from paramserver.training import Event, with_validation
 
 MAX_SHOWN_METRICS = 32
@@ -139,8 +139,11 @@ def format_activity(run: RunDocument) -> str | None:
 
 
 def format_workers(run: RunDocument) -> str:
-    """Return the number of active workers, as in "2 workers"."""
-    return pluralize(len(run["workers"]), "worker")
+    """Return the number of workers in use, as in "2 workers" or "2 workers + 1 spare"."""
+    in_use = pluralize(len(workers_in_use(run)), "worker")
+    if not run["spares"]:
+        return in_use
+    return f"{in_use} + {pluralize(len(run['spares']), 'spare')}"
 
 
 def format_epoch(run: RunDocument) -> str:

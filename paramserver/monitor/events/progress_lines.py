@@ -19,7 +19,7 @@ from paramserver.monitor.events.progress import (
     in_foreground,
     is_training,
 )
-from paramserver.scheduler import RunDocument
+from paramserver.scheduler import RunDocument, workers_in_use
 from paramserver.training import Event
 
 T = TypeVar("T")
@@ -74,8 +74,9 @@ class ProgressLines(ProgressDisplay):
         """Update the display with `event`, and print any progress lines that are now due."""
         run = event["run"] if event["kind"] == "progress" else None
         if run is not None and is_training(run) and run["steps"]:
-            if len(run["workers"]) > self._peak_workers:
-                self._peak_workers = len(run["workers"])
+            workers = len(workers_in_use(run))
+            if workers > self._peak_workers:
+                self._peak_workers = workers
                 self._write_status(f"training on {format_workers(run)}")
             self._lines(event)
             if self._clock() - self._written_at >= STATUS_INTERVAL:

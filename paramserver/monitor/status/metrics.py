@@ -28,7 +28,7 @@ from paramserver.monitor.status.document import (
     Status,
     TableDocument,
 )
-from paramserver.scheduler import RunDocument, WorkerDocument
+from paramserver.scheduler import RunDocument, WorkerDocument, workers_in_use
 
 T = TypeVar("T", bound=Mapping[str, Any])
 Samples = Mapping[tuple[str, str], float]
@@ -218,7 +218,8 @@ RUN: tuple[MetricSpec[RunDocument], ...] = (
         _means,
         ("split", "metric"),
     ),
-    MetricSpec("run_workers", "Active workers.", lambda run: len(run["workers"])),
+    MetricSpec("run_workers", "Workers in use.", lambda run: len(workers_in_use(run))),
+    MetricSpec("run_workers_spare", "Workers that are set aside.", lambda run: len(run["spares"])),
     MetricSpec("run_workers_straggling", "Straggling workers.", lambda run: len(run["stragglers"])),
     MetricSpec("run_workers_evicted", "Evicted workers.", lambda run: len(run["evicted"])),
 )

@@ -14,10 +14,11 @@ from paramserver.monitor.events.progress import (
     format_workers,
     is_training,
 )
+from paramserver.monitor.events.speed import format_spare, format_speed
 from paramserver.monitor.health.row_usage import SparseTableDocument
 from paramserver.monitor.status.document import ListedRun, Status, TableDocument
 from paramserver.rpc import is_local
-from paramserver.scheduler import RunDocument, checkpoint_age
+from paramserver.scheduler import RunDocument, checkpoint_age, workers_in_use
 
 MAX_LINES = 16
 """Maximum number of lines about runs in a summary, and about tables."""
@@ -164,10 +165,13 @@ def _run_lines(run: ListedRun) -> list[str]:
     if (state := run.get("state")) is None:
         return [f"run {run['name']}: unreachable: {run['error']}"] if "error" in run else []
     times, saved = state["time_breakdown"]["workers"], state["checkpoint"]["directory"] is not None
-    active = sorted(times.keys() & state["workers"].keys())
+    active = sorted(times.keys() & workers_in_use(state))
+    speed = format_speed(state["speed"]) if state["speed"] else []
     return [
         f"run {state['run']}: {_progress(state)}",
         *format_columns([(f"  {name}", *format_shares(times[name])) for name in active], "<>>>"),
+        *(f"  {format_spare(name, spare)}" for name, spare in state["spares"].items()),
+        *(f"  {line}" for line in speed),
         *_worker_problems(state),
         *(f"  disabled {name}" for name in state["disabled"]),
         *(f"  {name} waits for the next epoch" for name in state["deferred"]),

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, cast
 
 from paramserver.monitor.events.event_log import progress_interval
+from paramserver.scheduler import workers_in_use
 from paramserver.training import Event
 
 
@@ -56,7 +57,7 @@ class Curves:
             moved = run["steps"] != self._progress_step
             if run["phase"] == "train" and run["metrics"] and moved and not recent:
                 self._progress_step, self._progress_time = run["steps"], now
-                return _recent(run, run["steps"], len(run["workers"]), now)
+                return _recent(run, run["steps"], len(workers_in_use(run)), now)
         return None
 
     def logged_points(self, line: Mapping[str, Any]) -> Points | None:

@@ -18,6 +18,7 @@ The two machines do not import each other. They share the other modules:
     review          adapts the shares of a step to unequal workers
     spare_review    sets aside the workers that slow the run down, and uses them again
     spares          the model of the run's steps, and what the run must keep in use
+    explanation     keeps the explanation of the run's speed up to date
     stragglers      tells the user which workers make no progress
     progress        the part of the state that a checkpoint stores
     saved           the stored form of each part of that progress

@@ -20,7 +20,13 @@ from paramserver.scheduler.machine.instructions import EvictWorker, Instruction
 from paramserver.scheduler.machine.progress import SavedProgress
 from paramserver.scheduler.machine.saved import SavedTotals
 from paramserver.scheduler.messages import BestWeights
-from paramserver.scheduler.run_document import EvictionCause, FollowDocument, Metrics, Validations
+from paramserver.scheduler.run_document import (
+    EvictionCause,
+    FollowDocument,
+    Metrics,
+    SpeedDocument,
+    Validations,
+)
 from paramserver.scheduler.state.journal import Journal
 from paramserver.scheduler.state.records import Checkpoints, Safeguard, Worker
 from paramserver.scheduler.state.serialization import Spec
@@ -84,6 +90,9 @@ class Run(ABC):
         time: Time of the last event.
         review_due: Time of the next review of the run's speed.
         reviewed_step: The step at which the shares were last reviewed.
+        explanation: The latest explanation of the run's speed.
+        explanation_due: The training time at which the next one is built.
+        has_advised: Whether a hint has given an explanation's advice in this attempt.
         has_stalled_worker: Whether the last tick has spared a worker that makes no progress, because
             the shards were in doubt. The service then probes them, and ticks again if they all respond.
         is_moving: Whether the leader has yet to finish moving the run's replicas or reducers.
@@ -114,6 +123,9 @@ class Run(ABC):
     time: float = 0.0
     review_due: float = 0.0
     reviewed_step: int = 0
+    explanation: SpeedDocument | None = None
+    explanation_due: float = 0.0
+    has_advised: bool = False
     has_stalled_worker: bool = False
     is_moving: bool = False
     hosts_in_use: int = 0

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from paramserver.config import Phase
 from paramserver.scheduler.dispatch.balancing import planned_shares
+from paramserver.scheduler.machine.explanation import review_explanation
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.machine.safeguard import may_train_alone
 from paramserver.scheduler.machine.spares import assumed_model, spare_limits, step_model
@@ -43,6 +44,7 @@ def review_spares(run: Run, now: float) -> None:
     _record_speeds(run)
     model = step_model(run)
     if model is None or len(model.workers) < 2:
+        run.explanation = None
         return
     situation = _situation(run, model.without_noise())
     policy = run.spare_review.policy
@@ -50,6 +52,7 @@ def review_spares(run: Run, now: float) -> None:
     switch = policy.review(situation, seconds)
     if switch is None:
         _advise(run, situation, now)
+        review_explanation(run, Situation(model, situation.in_use, situation.limits), now)
         return
     names = frozenset(switch.names)
     hosts = model.hosts(names)
@@ -116,6 +119,8 @@ def _use(run: Run, model: StepModel, names: Names, why: str, now: float) -> None
     }
     run.journal.record_spares(len(spares), f"{describe_change(old, spares)}: {why}", now)
     run.spare_review.steady_at = now
+    run.explanation = None
+    run.explanation_due = 0.0
     run.set_spares(spares, now)
 
 

@@ -46,9 +46,3 @@ def assumed_model(run: Run) -> StepModel:
     elif workers.are_mixed:
         count = max(count, min(most_microbatches(speeds, examples), most))
     return StepModel(costs, workers.links, examples, count, payload, max_equal_shares=most)
-
-
-def measured_step(run: Run) -> float | None:
-    """Return the measured seconds of a step with the workers in use, or None if that is unknown."""
-    reported = max((w.speed.step for w in run.workers.in_use if w.speed), default=0.0)
-    return run.spare_review.policy.timer.seconds or reported or None

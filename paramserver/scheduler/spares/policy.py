@@ -129,6 +129,11 @@ class SparePolicy:
     retried_at: float = 0.0
     retries: int = 0
 
+    @property
+    def retry_at(self) -> float:
+        """The time at which the spares are tried again, if faster processors would make them useful."""
+        return max(self.retried_at + self.retry_after, self.paid_at)
+
     def interrupt(self, steps: int) -> None:
         """Measure anew, because the steps so far say nothing about the coming ones."""
         self.timer.restart(steps)
@@ -204,7 +209,7 @@ class SparePolicy:
     def _decide(self, situation: Situation, now: float) -> Switch | None:
         """Return a retry that is due, or the proposal if it has held for long enough."""
         assert self.started_at is not None
-        if now >= max(self.retried_at + self.retry_after, self.paid_at) and self.proposal is None:
+        if now >= self.retry_at and self.proposal is None:
             return self._retry(situation, now)
         self._update_proposal(situation, now)
         patience = min(max((now - self.switched_at) / 10, MIN_PATIENCE), MAX_PATIENCE)
@@ -220,6 +225,10 @@ class SparePolicy:
 
     def _estimates(self, situation: Situation) -> StepEstimates:
         """Return the estimates that follow from the current measurement and the earlier ones."""
+        return StepEstimates(situation.model, self.measurements(situation))
+
+    def measurements(self, situation: Situation) -> list[TimedSubset]:
+        """Return the step of the workers in use, followed by the earlier ones that still hold."""
         model = situation.model
         names = situation.in_use
         timed = [one for one in self.timed if one.holds(model) and set(one.names) != names]
@@ -228,7 +237,7 @@ class SparePolicy:
         if self.timer.latest * CLEAR_CHANGE < seconds:  # a disturbance has ended
             seconds = self.timer.latest
         balanced = max(seconds - situation.imbalance, min(seconds, model.predict(names).seconds))
-        return StepEstimates(model, [TimedSubset.of(model, names, balanced), *timed])
+        return [TimedSubset.of(model, names, balanced), *timed]
 
     def _update_proposal(self, situation: Situation, now: float) -> None:
         """Keep the proposal if it still pays, and otherwise look for another."""

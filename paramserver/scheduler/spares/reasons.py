@@ -19,12 +19,12 @@ def spare_reason(model: StepModel, name: str, in_use: Names) -> str:
     if network > CLEAR_CHANGE * most_network and network - most_network > fixed - most_fixed:
         link = model.links[model.workers[name].host]
         if ROUND_TRIPS * link.round_trip > network / 2:
-            return f"a round trip to it takes {_duration(link.round_trip)}"
+            return f"a round trip to it takes {format_duration(link.round_trip)}"
         return f"its link carries {format_rate(8e-6 / link.byte)} Mbit/s"
     if compute > CLEAR_CHANGE * most_compute:
         return f"it takes {compute / most_compute:.1f} times as long to compute"
     if fixed > CLEAR_CHANGE * most_fixed and fixed > network:
-        return f"it needs {_duration(fixed)} per step even without examples"
+        return f"it needs {format_duration(fixed)} per step even without examples"
     if len(in_use) >= max(model.microbatches, model.max_equal_shares):
         return "a step has no microbatch for it"
     return "communicating with it takes longer than its work saves"
@@ -44,8 +44,8 @@ def describe_change(old: dict[str, str], new: dict[str, str]) -> str:
 
 def describe_switch(switch: Switch) -> str:
     """Return the figures for which a switch is made."""
-    before = _duration(switch.before)
-    after = _duration(switch.after)
+    before = format_duration(switch.before)
+    after = format_duration(switch.after)
     if switch.motive == "undo":
         return f"the last change did not pay, as a step takes {before}, and took {after} before it"
     if switch.motive == "retry":
@@ -69,5 +69,6 @@ def _listed(names: Collection[str]) -> str:
     return join_first(sorted(names), MAX_NAMED)
 
 
-def _duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
+    """Return a short time, such as "0.64 s" or "2.5 ms"."""
     return f"{seconds:.2f} s" if seconds >= 0.1 else f"{1000 * seconds:.3g} ms"

@@ -235,8 +235,8 @@ def test_elastic_run_adapts_its_microbatches_to_unequal_hosts(
 
 def test_run_names_the_setting_that_would_help_unequal_workers(train: Train) -> None:
     async def observe(run: Experiment) -> None:
-        await run.after_steps(20)
+        await run.after_steps(36)
         (hint,) = run.notices("hint")
-        assert "train.microbatches = 3 " in hint
+        assert "--microbatches 3," in hint
 
     train(observe, 1, 2, microbatches=2)

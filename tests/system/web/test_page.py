@@ -344,6 +344,25 @@ async def test_time_is_a_stacked_bar_per_worker(tab: Tab) -> None:
     await expect(tab.page.locator("#time-section")).to_be_hidden()
 
 
+async def test_speed_is_explained_and_spares_are_listed(tab: Tab) -> None:
+    run = tab.document["run"]
+    spare = {"reason": "its link is slow", "retry_seconds": None}
+    run["spares"] = {"peer-1": spare, "restarting": spare}
+    run["speed"] = {
+        "message": "a step takes 1 s",
+        "hosts": [{"name": "peer-0", "speedup": 1.8}],
+        "advice": {"message": XSS_PAYLOAD},
+    }
+    await tab.open()
+    await tab.expect_text("#speed-limit", "A step takes 1 s.")
+    await tab.expect_text("#speed-advice", f"{XSS_PAYLOAD}.")
+    assert await tab.rows("speed-hosts") == [["peer-0", "+80 %"]]
+    assert [row[-1] for row in await tab.rows("workers")][1:3] == ["spare: its link is slow"] * 2
+    assert (await tab.numbers("run-numbers"))["Steps"][1] == "by 1 worker"
+    run["speed"] = None
+    await expect(tab.page.locator("#speed-section")).to_be_hidden()
+
+
 async def test_html_in_values_is_escaped(tab: Tab) -> None:
     hostile = with_payload(tab.document)
     hostile["members"]["j"] = {"status": "javascript:alert(1)//:80", "address": "x"}

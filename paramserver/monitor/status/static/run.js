@@ -3,6 +3,7 @@
 
 import { draw } from "/static/curves.js";
 import { child, descriptionList, byId, show, table, trim, write } from "/static/dom.js";
+import { renderSpeed } from "/static/speed.js";
 import { DASH, clock, count, duration, entries, isNumber, list, loss, map, mean, statusUrl, percent, short, speed, text } from "/static/text.js";
 import { renderTime } from "/static/time.js";
 
@@ -52,6 +53,7 @@ export function renderRun(status) {
   byId("run-phase").dataset.kind = kind;
   renderNote(status, run, active, known);
   renderEvents(run);
+  renderSpeed(run);
   renderTime(run);
   renderFiles(map(run.follow));
   renderUncharted(run);
@@ -121,7 +123,7 @@ function epochNumbers(run) {
   const ends = run.phase === "finished" || !(rate > 0) || run.total_examples === 0;
   const left = ends ? null : Math.max((run.total_examples - run.examples) / rate, 0);
   const validated = map(map(run.validation).best);
-  const workers = Object.keys(map(run.workers)).length;
+  const workers = Object.keys(map(run.workers)).filter((name) => !isSpare(run, name)).length;
   const entries = [
     ["Training time", duration(run.seconds), timeLeft(left)],
     ["Throughput", speed(rate), "examples per second"],
@@ -233,12 +235,19 @@ function renderCharts(charts) {
   trim(byId("curves"), charts.length);
 }
 
-// Renders the active workers with their states, followed by those that left or were evicted.
+const isSpare = (run, name) => Object.hasOwn(map(run.spares), name);
+
+function spareState(spare) {
+  const retry = isNumber(spare.retry_seconds) ? `; reconsidered within ${duration(spare.retry_seconds)}` : "";
+  return `spare: ${text(spare.reason)}${retry}`;
+}
+
+// Renders the workers in use with their states, followed by the spares and by those that left or were evicted.
 function renderWorkers(run, status) {
   const stragglers = map(run.stragglers);
   const causes = map(run.eviction_causes);
   const disabled = new Set(list(run.disabled));
-  const working = entries(run.workers).map(([name, worker]) => {
+  const working = entries(run.workers).filter(([name]) => !isSpare(run, name)).map(([name, worker]) => {
     let state = run.phase !== "finished" ? "working" : run.status === "done" ? "done" : "ended";
     if (disabled.has(name)) state = "disabled";
     else if (run.phase !== "finished" && list(run.deferred).includes(name)) state = "waiting for the next epoch";
@@ -246,6 +255,7 @@ function renderWorkers(run, status) {
     else if (run.phase !== "finished" && worker.seconds_since_contact > UNRESPONSIVE_AFTER) state = `unresponsive for ${duration(worker.seconds_since_contact)}`;
     return { name, worker, state };
   });
+  const spares = entries(run.spares).map(([name, spare]) => ({ name, worker: map(map(run.workers)[name]), state: spareState(spare) }));
   const absent = Object.entries(map(run.evicted)).map(([name, reason]) => ({
     name,
     worker: {},
@@ -260,7 +270,7 @@ function renderWorkers(run, status) {
       ["Examples/s", ({ worker }) => speed(worker.samples_per_second), true],
       ["State", ({ state }) => state],
     ],
-    [...working, ...absent],
+    [...working, ...spares, ...absent],
     "No workers.",
   );
 }

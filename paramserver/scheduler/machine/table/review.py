@@ -1,12 +1,8 @@
-"""Reviews the speed of a table run, and gives hints; see `paramserver.scheduler.machine.review`.
-
-A hint is a notice in the journal that says why a run is slower than it could be. It never changes the
-run, and each one appears at most once per attempt.
-"""
+"""Reviews the speed of a table run; see `paramserver.scheduler.machine.review`."""
 
 from __future__ import annotations
 
-from paramserver.scheduler.dispatch.balancing import balance, measured_speeds, suggest_microbatches
+from paramserver.scheduler.dispatch.balancing import measured_speeds, suggest_microbatches
 from paramserver.scheduler.machine.review import (
     begin_review,
     has_new_speeds,
@@ -19,14 +15,9 @@ from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
-MIN_STEPS, MIN_GAIN = 8, 0.2
-"""The conditions for a hint: the least steps that the attempt has trained, and the least fraction by
-which following the hint must be expected to shorten a step.
-"""
-
 
 def review_speed(run: TableRun, now: float) -> None:
-    """Rebalance the microbatches among unequal workers, and give hints. Call this periodically."""
+    """Rebalance the microbatches among unequal workers. Call this periodically."""
     review_spares(run, now)
     if not begin_review(run, now):
         return
@@ -38,11 +29,9 @@ def review_speed(run: TableRun, now: float) -> None:
 
 def _rebalance(run: TableRun, workers: list[Worker], now: float) -> None:
     speeds = measured_speeds(workers)
+    suited = run.microbatches
     if may_adapt(run, speeds):
         suited = _suited_microbatches(run, speeds)
-    else:
-        suited = run.microbatches
-        _record_hint(run, "microbatches", _unequal_speeds(run, speeds), now)
     if not review_shares(run, workers, speeds, run.stride, suited):
         return
     if suited != run.microbatches:
@@ -58,28 +47,3 @@ def _suited_microbatches(run: TableRun, speeds: list[Speed]) -> int:
         return run.microbatches
     limit = min(limit, run.step.max_microbatches(run.stride))
     return suggest_microbatches(speeds, run.stride, run.microbatches, limit)
-
-
-def _record_hint(run: TableRun, name: str, message: str | None, now: float) -> None:
-    if message is not None and name not in run.hinted:
-        run.hinted.append(name)
-        run.journal.record_hint(message, now)
-        run.revision += 1
-
-
-def _unequal_speeds(run: TableRun, speeds: list[Speed]) -> str | None:
-    """Return a hint if another number of microbatches would suit the BSP workers' speeds better."""
-    step = run.step
-    stride = run.stride
-    count = run.step.microbatches
-    if not 1 < len(speeds) <= count or step.number - step.first < MIN_STEPS:
-        return None
-    if (better := _suited_microbatches(run, speeds)) == count:
-        return None
-    after, before = (balance(speeds, n, stride / n).seconds for n in (better, count))
-    if (gain := 1 - after / before) < MIN_GAIN:
-        return None
-    return (
-        f"the workers' speeds differ: train.microbatches = {better} would shorten a step "
-        f"by up to {100 * gain:.0f} %"
-    )

@@ -49,7 +49,6 @@ class TableRun(Run):
         evaluations: Validation and test passes.
         early_stopping: Validation history and stopping criteria.
         idle: Workers that wait for a task, in request order.
-        hinted: The names of the hints that this attempt has given.
         initializer: The worker that creates the initial weights.
         needs_scheduling: Whether a task may have become available for an idle worker.
         solver_ended: Whether the solver has converged or used up its passes.
@@ -65,7 +64,6 @@ class TableRun(Run):
     evaluations: Evaluations
     early_stopping: EarlyStopping
     idle: dict[Peer, None]
-    hinted: list[str]
     initializer: Peer | None = None
     needs_scheduling: bool = False
     solver_ended: bool = False
@@ -82,7 +80,6 @@ class TableRun(Run):
         self.evaluations = Evaluations()
         self.early_stopping = EarlyStopping(spec)
         self.idle = {}
-        self.hinted = []
         message = f"{'restoring' if spec.resumed else 'initializing'} the weights"
         self.journal.record_phase(self.phase, message, now)
 

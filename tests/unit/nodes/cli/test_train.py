@@ -22,11 +22,12 @@ def test_summary_omits_missing_values(capsys: pytest.CaptureFixture[str]) -> Non
     result.loss, result.peers, result.device = 0.5, 3, "numpy"
     seconds: TimeDocument = {"compute": 0.3, "network": 0.62, "waiting": 0.08}
     result.time_breakdown = {"total": seconds, "workers": {"a": seconds, "b": seconds}}
-    result.bottleneck = "the workers' time: 30 % compute, 62 % network, 8 % waiting"
+    result.time_breakdown["workers"]["idle"] = {"compute": 0.0, "network": 0.1, "waiting": 0.9}
+    result.seconds = 62.0
     _print_result(result)
     assert capsys.readouterr().out == (
         "stopped after 1 epoch, 9 steps, training loss 0.5000\n"
-        "2.0 s of training, 70 examples/s on 2 workers (numpy)\n"
+        "62.0 s of training, 70 examples/s on 2 workers (numpy)\n"
         "the workers' time: 30 % compute, 62 % network, 8 % waiting\n"
     )
 

@@ -17,7 +17,7 @@ from nodes.builtin.models import Model
 from nodes.builtin.models.config import ModelConfig
 from nodes.builtin.models.pretraining.config import PretrainConfig
 from nodes.errors import DataError
-from nodes.run.advice import check_rounds
+from paramserver.scheduler.advice import check_rounds
 from tests.harness.run_states import epoch_end
 
 

@@ -53,7 +53,7 @@ def test_lines_have_the_event_time_and_the_run_status(tmp_path: Path) -> None:
         ("end", 1004.0, 1234),
     ]
     common = {"time", "kind", "attempt", "step", "epoch", "examples", "metrics",
-              "learning_rate", "staleness", "samples_per_second", "workers"}  # fmt: skip
+              "learning_rate", "staleness", "samples_per_second", "workers", "spares"}  # fmt: skip
     assert all(common <= set(line) for line in lines)
     assert lines[3]["metrics"]["loss"] == 0.5
     assert (lines[4]["metrics"]["loss"], lines[4]["best"]) == (0.7, False)

@@ -10,8 +10,8 @@ import pytest
 from paramserver.base.identity import PeerId
 from paramserver.monitor.events.progress import EventLines
 from paramserver.scheduler.dispatch.microbatches import RESTART_SECONDS
+from paramserver.scheduler.machine.explanation import HINT_SECONDS
 from paramserver.scheduler.machine.report import describe
-from paramserver.scheduler.machine.table.review import MIN_STEPS
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import Speed, StepProgress, TimeBreakdown
 from paramserver.training.events import EventStream
@@ -227,17 +227,17 @@ def test_microbatches_ignore_a_short_disturbance_and_follow_a_lasting_change_bot
     assert shares(run) == [1, 1]
 
 
-@pytest.mark.parametrize(("alone", "count", "gain"), [((1, 2), 3, 33), ((1, 1, 5), 2, 25)])
+@pytest.mark.parametrize(
+    ("alone", "step", "count", "gain"), [((1, 2), 1.0, 3, 1.5), ((1, 1, 5), 2 / 3, 2, 1.3)]
+)
 def test_unequal_workers_are_told_a_number_of_microbatches_once(
-    alone: tuple[float, ...], count: int, gain: int
+    alone: tuple[float, ...], step: float, count: int, gain: float
 ) -> None:
-    assert hints(*alone, step=0.7) == [
-        f"the workers' speeds differ: train.microbatches = {count} would shorten a step by up to "
-        f"{gain} %"
-    ]
+    (hint,) = hints(*alone, step=step, min_in_use=len(alone))
+    assert hint.endswith(f"--microbatches {count}, it would be an estimated {gain} times as fast")
 
 
 def test_noise_short_microbatches_and_first_steps_say_nothing_about_microbatches() -> None:
-    assert not hints(1, 1.1, step=0.6, seconds=20)
-    assert not hints(0.01, 0.02, step=0.5, seconds=20)
-    assert not hints(1, 2, step=1, seconds=MIN_STEPS - 1)
+    assert not hints(1, 1.1, step=0.6, min_in_use=2)
+    assert "microbatches" not in "".join(hints(0.01, 0.02, step=0.5, min_in_use=2))
+    assert not hints(1, 2, step=1, seconds=HINT_SECONDS - 1)

@@ -69,7 +69,8 @@ def test_restart_that_the_run_has_asked_for_is_a_loss_only_once_it_is_overdue() 
 
 def test_switch_to_one_worker_that_gains_too_little_is_undone_and_not_repeated() -> None:
     run = started("aa")
-    _, undone = train(run, 1000, lambda workers: 1.7 if workers == 1 else 2.0)
+    _, undone, hint = train(run, 1000, lambda workers: 1.7 if workers == 1 else 2.0)
+    assert "--batch-size" in hint
     assert undone.startswith("using w1 again: the last change did not pay, as a step takes 1.70 s")
 
 
@@ -94,7 +95,7 @@ def test_minimum_is_kept_with_one_hint() -> None:
     assert hint.startswith("this run would finish sooner without w2: up to 1,870 examples/s")
     (hint,) = train(started("ab", min_in_use=2), 200, lambda _: 2.4)
     assert "sooner on w0 alone: up to 1,000 examples/s, against 500 now" in hint
-    assert not train(started("ab", min_in_use=2), 200, lambda _: 1.3)
+    assert "sooner" not in "".join(train(started("ab", min_in_use=2), 200, lambda _: 1.3))
 
 
 def test_asynchronous_run_only_gets_advice() -> None:

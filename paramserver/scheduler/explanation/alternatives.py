@@ -1,0 +1,170 @@
+"""The other settings that a run accepts, each with the model of the steps that it would give."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from paramserver.config import (
+    BATCH_NORM_EXAMPLES,
+    RECIPE_TASK,
+    RunSpec,
+    ScriptRunSpec,
+    TableRunSpec,
+)
+from paramserver.scheduler.advice import microbatches_option, most_local_steps
+from paramserver.scheduler.dispatch.balancing import suggest_microbatches
+from paramserver.scheduler.messages import Speed
+from paramserver.scheduler.spares.choice import SpareLimits
+from paramserver.scheduler.spares.model import StepModel
+
+NO_MINIMUM = "--set cluster.min_in_use=1"
+EXACT_PREFERENCE = 2.0
+COMPRESSION_PREFERENCE = 1.3
+BATCH_PREFERENCES = {2: 1.25, 4: 1.0, 8: 0.75}
+"""See `Alternative.preference`, which is 1 for DiLoCo. A batch's depends on how much larger it is."""
+MIN_STEPS = 200
+"""A larger batch must leave a run this many steps."""
+MAX_ADVISED_LOCAL_STEPS = 100
+CODEC_SECONDS_PER_BYTE = 2e-9
+"""A rough CPU time for compressing and restoring a byte of gradient, which a plain run cannot measure.
+
+It keeps compression from being advised on a link that is faster than the codec.
+"""
+
+
+class RunBounds(NamedTuple):
+    """What limits the settings that make sense for a run. An unknown length is infinite.
+
+    Attributes:
+        steps: The steps of the whole run.
+        epoch_steps: The steps of an epoch.
+        microbatches: The most microbatches that a step should have.
+    """
+
+    steps: float
+    epoch_steps: float
+    microbatches: int
+
+
+@dataclass(frozen=True)
+class Alternative:
+    """A setting with which a run could have been started.
+
+    Attributes:
+        setting: What the user must pass or change.
+        model: The model of the steps with that setting.
+        preference: A weight for its speedup, which favors settings that risk less of the accuracy.
+        caveat: How it changes what is learned; None if only by rounding.
+        limits: What the run would have to keep in use, if the setting changes that.
+        local_steps: The number of steps after which the workers communicate.
+        codec_seconds: The time of a step that compression takes.
+    """
+
+    setting: str
+    model: StepModel
+    preference: float
+    caveat: str | None = None
+    limits: SpareLimits | None = None
+    local_steps: int = 1
+    codec_seconds: float = 0.0
+
+
+def list_alternatives(
+    spec: RunSpec, model: StepModel, limits: SpareLimits, bounds: RunBounds
+) -> Iterator[Alternative]:
+    """Yield the alternatives for a BSP run. A custom task has none, because its options are unknown."""
+    if spec.task != RECIPE_TASK and not isinstance(spec, ScriptRunSpec):
+        return
+    if spec.min_in_use > 1:
+        lower = replace(limits, workers=1, hosts=1)
+        yield Alternative(NO_MINIMUM, model, EXACT_PREFERENCE, limits=lower)
+    yield from _microbatches(spec, model, bounds)
+    yield from _larger_batches(spec, model, bounds)
+    has_rows = spec.table is not None and spec.table.rows
+    if len(model.hosts(model.workers)) > 1 and not has_rows:
+        yield from _compression(spec, model)
+        yield from _diloco(spec, model, bounds)
+
+
+def _microbatches(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
+    speeds = [Speed(cost.speed.example) for cost in model.workers.values()]
+    if spec.elastic_microbatches or bounds.microbatches < len(speeds):
+        return
+    count = suggest_microbatches(speeds, model.examples, model.microbatches, bounds.microbatches)
+    setting = f"--microbatches {count}"
+    if isinstance(spec, ScriptRunSpec):
+        # Larger microbatches might not fit in memory, and a multiple allows the same shares.
+        count *= math.ceil(model.microbatches / count)
+        setting = microbatches_option(count)
+    caveat = None
+    if model.examples < BATCH_NORM_EXAMPLES * count:
+        caveat = "that changes what a model with batch normalization learns"
+    if count != model.microbatches and count <= bounds.microbatches:
+        yield Alternative(setting, replace(model, microbatches=count), EXACT_PREFERENCE, caveat)
+
+
+def _larger_batches(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
+    for factor, preference in BATCH_PREFERENCES.items():
+        if factor > min(bounds.epoch_steps, bounds.steps / MIN_STEPS):
+            return
+        larger = _with_batch(model, factor)
+        if spec.elastic_microbatches:
+            larger = replace(
+                larger,
+                microbatches=factor * model.microbatches,
+                max_equal_shares=factor * model.max_equal_shares,
+            )
+        setting = f"--batch-size {larger.examples}"
+        if isinstance(spec, ScriptRunSpec):
+            setting = f"a batch of {larger.examples} in the script"
+        caveat = "that changes what is learned, so retune the learning rate"
+        yield Alternative(setting, larger, preference, caveat)
+
+
+def _with_batch(model: StepModel, factor: int) -> StepModel:
+    """Return the model of steps with ``factor`` times the examples, and as many validations in all."""
+    workers = {
+        name: cost._replace(speed=cost.speed._replace(periodic=factor * cost.speed.periodic))
+        for name, cost in model.workers.items()
+    }
+    return replace(model, workers=workers, examples=factor * model.examples)
+
+
+def _compression(spec: RunSpec, model: StepModel) -> Iterator[Alternative]:
+    if spec.approximation is not None:
+        return
+    # A table's backups get each worker's compressed gradient instead of their sum.
+    ratio = 4 if isinstance(spec, ScriptRunSpec) else 3
+    yield Alternative(
+        "--set train.compression=int8",
+        replace(model, payload=model.payload / ratio),
+        COMPRESSION_PREFERENCE,
+        "that changes what is learned slightly",
+        codec_seconds=CODEC_SECONDS_PER_BYTE * model.payload,
+    )
+
+
+def _diloco(spec: RunSpec, model: StepModel, bounds: RunBounds) -> Iterator[Alternative]:
+    batches = 1
+    compression = spec.compression if isinstance(spec, ScriptRunSpec) else None
+    longest_round = bounds.epoch_steps  # a script's rounds end with each of its loops
+    if isinstance(spec, TableRunSpec):
+        if spec.pretraining or spec.follows:
+            return
+        # Each worker takes whole minibatches, at its own pace.
+        batches = len(model.workers)
+        model = replace(_with_batch(model, batches), microbatches=batches * model.examples)
+        compression = spec.table.compression
+        if not spec.validation_examples:
+            longest_round = bounds.steps
+    steps = most_local_steps(bounds.steps / batches)
+    if steps is None or (compression is not None and compression.codec == "top_k"):
+        return
+    steps = int(min(steps, longest_round / batches, MAX_ADVISED_LOCAL_STEPS))
+    if steps > 1:
+        setting = f"--set mode=diloco --set train.local_steps={steps}"
+        caveat = "that changes what is learned, so compare the loss"
+        yield Alternative(setting, model, 1.0, caveat, local_steps=steps)

@@ -1,0 +1,78 @@
+"""Keeps the explanation of a run's speed up to date; see `paramserver.scheduler.explanation`.
+
+The run stores its explanation. Building one takes several searches, which is too slow for each request
+for the status, and the summary needs it after the workers have left.
+"""
+
+from __future__ import annotations
+
+import math
+
+from paramserver.config import MAX_MICROBATCHES, TableRunSpec
+from paramserver.scheduler.explanation.alternatives import NO_MINIMUM, RunBounds, list_alternatives
+from paramserver.scheduler.explanation.speed import explain_speed
+from paramserver.scheduler.machine.review import most_microbatches
+from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.run_document import SpareDocument, SpeedDocument
+from paramserver.scheduler.spares.model import StepModel
+from paramserver.scheduler.spares.policy import Situation
+
+MIN_INTERVAL = 10.0
+INTERVAL_PER_WORKER = 1.0
+"""The seconds of training between two explanations. They grow with the run, as the CPU time does."""
+HINT_SECONDS = 30.0
+"""After this much training, advice that two explanations in a row have given is also printed, once."""
+
+
+def review_explanation(run: Run, situation: Situation, now: float) -> None:
+    """Explain the run's speed anew, if that is due and its steps are typical."""
+    spec = run.spec
+    policy = run.spare_review.policy
+    seconds = run.seconds(now)
+    if not run.may_have_spares or (isinstance(spec, TableRunSpec) and spec.uses_solver):
+        return
+    is_measured = policy.timer.seconds is not None and policy.trial is None
+    if not is_measured or seconds < max(run.explanation_due, MIN_INTERVAL):
+        return
+    model = situation.model
+    run.explanation_due = seconds + max(MIN_INTERVAL, INTERVAL_PER_WORKER * len(model.workers))
+    alternatives = list_alternatives(spec, model, situation.limits, _bounds(run, model))
+    speed = explain_speed(situation, policy.measurements(situation), alternatives)
+    if seconds >= HINT_SECONDS and policy.proposal is None:
+        _give_hint(run, speed, now)
+    run.explanation = speed
+
+
+def _bounds(run: Run, model: StepModel) -> RunBounds:
+    statistics = run.statistics
+    steps = statistics.total_examples / model.examples or math.inf
+    epoch_steps = steps
+    if statistics.epochs_done or isinstance(run.spec, TableRunSpec):
+        epoch_steps = statistics.examples_per_epoch / model.examples
+    most = most_microbatches([cost.speed for cost in model.workers.values()], model.examples)
+    return RunBounds(steps, epoch_steps, min(most, model.examples, MAX_MICROBATCHES))
+
+
+def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
+    advice = speed["advice"]
+    previous = run.explanation["advice"] if run.explanation else None
+    if run.has_advised or advice is None or previous is None:
+        return
+    # The review of the spares has a hint of its own about the minimum, which names the workers.
+    if advice["setting"] == previous["setting"] != NO_MINIMUM:
+        run.has_advised = True
+        run.journal.record_hint(f"{speed['message']}; {advice['message']}", now)
+        run.revision += 1
+
+
+def describe_spares(run: Run, now: float) -> dict[str, SpareDocument]:
+    """Return the status of each spare. One that has died or was disabled is listed as such instead."""
+    review = run.spare_review
+    retry = None
+    if not run.finished:
+        retry = max(review.policy.retry_at - run.seconds(now), 0.0)
+    return {
+        name: {"reason": reason, "retry_seconds": retry}
+        for name, reason in run.workers.spares.items()
+        if name in review.seen
+    }

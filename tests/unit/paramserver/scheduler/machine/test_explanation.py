@@ -1,0 +1,147 @@
+"""How a run explains its speed, and which setting it advises."""
+
+from __future__ import annotations
+
+import json
+import math
+from typing import Any
+
+import pytest
+
+from paramserver.base.identity import PeerId
+from paramserver.config import ScriptRunSpec
+from paramserver.monitor.events.progress import format_workers
+from paramserver.monitor.events.speed import summarize_speed
+from paramserver.scheduler.explanation.alternatives import RunBounds, list_alternatives
+from paramserver.scheduler.explanation.speed import explain_speed
+from paramserver.scheduler.machine.report import describe
+from paramserver.scheduler.machine.table.run import TableRun
+from paramserver.scheduler.messages import LinkSpeed, Speed
+from paramserver.scheduler.run_document import SpeedDocument
+from paramserver.scheduler.spares.choice import SpareLimits
+from paramserver.scheduler.spares.estimates import TimedSubset
+from paramserver.scheduler.spares.model import StepModel, WorkerCost
+from paramserver.scheduler.spares.policy import Situation
+from paramserver.scheduler.state.serialization import dumps, loads
+from paramserver.training import Result
+from tests.harness.runs import spec
+from tests.unit.paramserver.scheduler.machine.test_spare_review import slow_third, started, train
+
+
+def explain(
+    *,
+    mbit: float = 10_000,
+    round_trip: float = 0.0,
+    fixed: float = 0.0,
+    overhead: float = 0.0,
+    in_use: str = "ab",
+    steps: float = math.inf,
+    script: bool = True,
+    **fields: Any,
+) -> SpeedDocument:
+    """Explain a run of 10 MB, whose hosts "a" and "b" each need 1 s alone; the costs are those of b."""
+    workers = {"a": WorkerCost("a", Speed(0.01)), "b": WorkerCost("b", Speed(0.01, fixed=fixed))}
+    model = StepModel(workers, {"b": LinkSpeed(8e-6 / mbit, round_trip)}, 100, 2, 1e7)
+    run = ScriptRunSpec(name="run", **fields) if script else spec(**fields)
+    limits = SpareLimits(run.min_in_use, lone_hosts=frozenset("ab"))
+    names = frozenset(in_use)
+    timed = TimedSubset.of(model, names, model.predict(names).seconds + overhead)
+    alternatives = list_alternatives(run, model, limits, RunBounds(steps, steps, 50))
+    return explain_speed(Situation(model, names, limits), [timed], alternatives)
+
+
+def summary(run: TableRun) -> list[str]:
+    result = Result("run", "recipe")
+    result.update(describe(run, run.time))
+    return summarize_speed(Result(**json.loads(result.to_json())))  # as a detached run's arrives
+
+
+@pytest.mark.parametrize(
+    ("run", "limit", "words"),
+    [
+        ({}, "compute", "0.51 s, about 98 % of it for computing"),
+        ({"fixed": 2}, "fixed", "validation on b"),
+        ({"mbit": 50}, "transfer", "76 % of it for transfers at 50 Mbit/s to b"),
+        ({"round_trip": 0.3}, "latency", "round trips of 0.30 s to b"),
+        ({"overhead": 1}, "overhead", "66 % of it for messages"),
+        ({"mbit": 100, "overhead": -0.5}, "compute", "0.80 s"),  # overlap hides most transfers
+    ],
+)
+def test_largest_part_of_a_step_is_named(run: dict[str, Any], limit: str, words: str) -> None:
+    speed = explain(**run)
+    assert speed["limit"] == limit
+    assert words in speed["message"]
+
+
+@pytest.mark.parametrize(
+    ("run", "setting", "speedup"),
+    [
+        ({"mbit": 200}, "--set train.compression=int8", 0.9 / 0.62),
+        ({"mbit": 20, "in_use": "a"}, "--set mode=diloco --set train.local_steps=100", 1 / 0.54),
+        (
+            {"mbit": 20, "in_use": "a", "steps": 2400, "script": False},
+            "--set mode=diloco --set train.local_steps=50",
+            2 / 1.08,
+        ),
+        ({"fixed": 0.5}, "a batch of 200 in the script", 2 / 1.5),
+        ({"fixed": 0.5, "script": False, "steps": 400}, "--batch-size 200", 2 / 1.5),
+        ({"mbit": 20, "min_in_use": 2}, "--set cluster.min_in_use=1", 4.5),
+    ],
+)
+def test_one_setting_is_advised(run: dict[str, Any], setting: str, speedup: float) -> None:
+    advice = explain(**run)["advice"]
+    assert advice is not None
+    assert advice["setting"] == setting
+    assert advice["speedup"] == pytest.approx(speedup, rel=0.01)
+    assert advice["changes_learning"] == ("min_in_use" not in run)
+    assert ("on 2 workers" in advice["message"]) == ("in_use" in run)
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        {},
+        {"mbit": 20, "in_use": "a", "steps": 100},
+        {"mbit": 20, "in_use": "a", "script": False, "follows": True},
+        {"mbit": 200, "script": False, "task": "linear"},
+        {"fixed": 50},
+    ],
+    ids=["scales", "too short for DiLoCo", "refuses DiLoCo", "custom task", "about to switch"],
+)
+def test_nothing_is_advised_that_would_not_help_or_not_work(run: dict[str, Any]) -> None:
+    assert explain(**run)["advice"] is None
+
+
+def test_summary_names_the_host_that_a_minimum_keeps() -> None:
+    run = started("abs", min_in_use=3)
+    train(run, 50, slow_third)
+    assert not summary(run)
+    train(run, 20, slow_third)
+    assert summary(run) == [
+        "estimated speed that each host adds: w0 -5 %, w1 -5 %, w2 -56 %",
+        "a step takes 1.47 s, about 73 % of it for transfers at 50 Mbit/s to w2",
+        "with --set cluster.min_in_use=1, it would be an estimated 2.3 times as fast, on 2 workers",
+    ]
+    assert loads(TableRun, dumps(run), run.spec).explanation == run.explanation
+
+
+def test_spare_is_listed_and_counted_as_such_until_it_dies() -> None:
+    run = started("abs")
+    train(run, 70, slow_third)
+    state = describe(run, run.time)
+    assert format_workers(state) == "2 workers + 1 spare"
+    assert state["spares"]["w2"]["retry_seconds"] == pytest.approx(245, abs=10)
+    assert summary(run)[0] == "set aside: w2 (its link carries 50 Mbit/s)"
+    run.evict(PeerId("w2", 1), "gone", run.time)
+    train(run, 1, slow_third)
+    assert format_workers(describe(run, run.time)) == "2 workers"
+
+
+def test_many_hosts_get_a_short_summary_and_one_worker_gets_none() -> None:
+    run = started("".join(map(chr, range(65, 97))), microbatches=32, min_in_use=32)
+    train(run, 61, lambda _: 0.12)
+    assert "29 more in between" in summary(run)[0]
+    assert len(json.dumps(run.explanation)) < 2000
+    run = started("a")
+    train(run, 70, slow_third)
+    assert not summary(run)
