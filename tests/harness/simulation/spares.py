@@ -8,8 +8,7 @@ from collections.abc import Callable, Collection, Iterator
 from random import Random
 from unittest import mock
 
-from paramserver.scheduler.machine.table import handlers
-from paramserver.scheduler.machine.table.review import review_speed
+from paramserver.scheduler.machine.table import review
 from paramserver.scheduler.machine.table.run import TableRun
 
 SWITCH_RATE = 0.1
@@ -23,14 +22,12 @@ Choice = Callable[[TableRun], Collection[str] | None]
 def chosen_spares(choose: Choice) -> Iterator[None]:
     """Let ``choose`` set the spares of each BSP run at every tick, in every phase."""
 
-    def review(run: TableRun, now: float) -> None:
-        review_speed(run, now)
+    def review_spares(run: TableRun, now: float) -> None:
         names = choose(run) if run.in_bsp else None
         if names is not None and set(names) != run.workers.spares.keys():
             run.set_spares(dict.fromkeys(names, "the simulation chose it"), now)
 
-    no_policy = mock.patch(f"{review_speed.__module__}.review_spares")
-    with mock.patch.object(handlers, "review_speed", review), no_policy:
+    with mock.patch.object(review, "review_spares", review_spares):
         yield
 
 

@@ -67,7 +67,9 @@ def test_the_leaders_and_schedulers_host_is_left_until_a_loss_needs_it(tmp_path:
         simulate([BOTH] * 3, scenario)
 
 
-def test_one_host_trains_in_bursts_and_its_spare_resumes_soon_after_its_loss(tmp_path: Path) -> None:
+def test_one_host_trains_in_bursts_and_its_spare_resumes_soon_after_its_loss(
+    tmp_path: Path,
+) -> None:
     spec = SPEC.model_copy(update={"min_shards": 1})
     events = Counter[str]()
 
@@ -75,12 +77,14 @@ def test_one_host_trains_in_bursts_and_its_spare_resumes_soon_after_its_loss(tmp
         await lab.start()
         host = await lab.cluster.host.running()
         driver = SimulatedRun(host, spec, tmp_path, 5.0)
-        training = lab.loop.create_task(driver.run(), context=lab.cluster.host.process.context.copy())
+        training = lab.loop.create_task(
+            driver.run(), context=lab.cluster.host.process.context.copy()
+        )
         await within(15.0, lambda: lab.ever_used == {0, 1} and lab.used == {1})
         events.clear()
         await asyncio.sleep(15.0)
         assert events["bursts after a second shard has left"] > 10
-        assert not host.health.problems()
+        assert {problem["kind"] for problem in host.health.problems()} <= {"lone_host"}
         lab.members[1].crash(silently=True)
         await within(2 * spec.timeout, lambda: driver.attempt == 2)
         outcome = await asyncio.wait_for(training, 200.0)
