@@ -138,7 +138,7 @@ class _Planner:
 
         Unless the user has set a number, each host gets as many workers as fit on its GPUs, but at
         least one for each time that it is listed, and the run starts with those on the hosts that are
-        ready. Each host with a worker of a script also gets a shard, even if the host comes up late.
+        ready. Each host with a dedicated worker also gets a shard, even if the host comes up late.
         """
         settings = self._settings
         cluster = settings.cluster
@@ -165,7 +165,7 @@ class _Planner:
         shard_hosts = [LOCALHOST] if self._driver is None else storing(ready)
         shards = cluster.shards or min(len(shard_hosts), least)
         late_shards = 0
-        if self._is_script and self._driver is not None and self._chooses_shards:
+        if self._is_dedicated and self._driver is not None and self._chooses_shards:
             shard_hosts = storing(taken)
             shards = len(shard_hosts)
             late_shards = shards - len(storing(taken[:least]))

@@ -244,6 +244,7 @@ class LaunchedPeers:
         for no remote peer either, because its host may be gone for good. Such a peer joins later.
         """
         self._driver = driver
+        driver.expected_hosts = self._peers.shard_hosts
         self._fewest_shards = 0 if driver.spec.table is None else 1
         workers = self.min_workers
         available = len(self._shards - self._unavailable)

@@ -136,6 +136,13 @@ class Peers:
         """Names of the peers that hold slices: the dedicated shards, or else the workers."""
         return frozenset(self.job.commands.keys() - self.workers) or self.workers - self.outbound
 
+    @property
+    def shard_hosts(self) -> int:
+        """The most hosts that the `shards` can be on, including hosts that are down."""
+        if self.job.hosts is not None:
+            return len({self.job.hosts.placement[name] for name in self.shards})
+        return 1 if self.job.config.on == "local" else len(self.shards)
+
 
 @dataclass(frozen=True, slots=True)
 class Daemons:

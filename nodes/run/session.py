@@ -456,7 +456,8 @@ class Session(ABC, Generic[P]):
             if peers is not None:
                 peers.begin_attempt(driver)
                 page.waits_for = lambda: peers.supervisor.waits_for or driver.waits_for()
-            elif self.result.restarts:  # cluster.min_workers applies only to the run's start
+            elif self.result.restarts or self.result.steps:
+                # cluster.min_workers applies only to the run's start
                 driver.require_peers(workers=1, shards=1)
 
         if peers is None:

@@ -221,7 +221,7 @@ class Router:
         The groups follow the primaries in the newest cluster map. ``arrays`` is the number of arrays
         that a request carries for each slice, which limits the size of a group.
 
-        Every step asks for the same groups, of all slices or of single ones, so those are cached.
+        Every step asks for the same groups, of all slices or of adjacent ones, so those are cached.
         """
         entry = self.entry
         some = sorted(slices) if slices is not None and len(slices) < entry.slices else None
@@ -229,7 +229,7 @@ class Router:
         if (groups := self._groups.get(key)) is None:
             indices = range(entry.slices) if some is None else some
             groups = group_slices(entry, self.source.view.map.members, indices, arrays)
-            if some is None or len(some) == 1:
+            if some is None or (len(groups) == 1 and len(self._groups) < 4 * entry.slices):
                 self._groups[key] = groups
         return groups
 

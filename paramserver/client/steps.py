@@ -20,7 +20,7 @@ from paramserver.client.results import PulledTable, PushResult
 from paramserver.client.routing import GroupCall, Router
 from paramserver.client.rows import RowPayload
 from paramserver.cluster import Member, TableEntry
-from paramserver.config import Rows, global_norm
+from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
 from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
 from paramserver.shard import Encoded
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
@@ -35,7 +35,7 @@ MAX_SUMS_BYTES = 64 * 1024 * 1024
 If a push has more for one group of slices, its subtrees are divided among several requests.
 """
 MAX_OPEN_SLICES = 64
-"""The number of slices for whose step a push waits at a time; a connection limits its open requests.
+"""The number of requests that a push has open at a time, because a connection limits them.
 
 All workers push the slices in the same order, so they cannot wait for each other in a cycle.
 """
@@ -136,7 +136,7 @@ class StepPush:
     sums again, and B does the same for Y.
 
     A primary normally gets one request for all its adjacent slices. A ``remote`` push sends one for
-    each slice, in the order in which the forward pass needs them.
+    each slice or batch of small slices, in the order in which the forward pass needs them.
 
     See `WorkerTable.push_sums` for the other arguments.
     """
@@ -256,16 +256,48 @@ class StepPush:
         window = asyncio.Semaphore(MAX_OPEN_SLICES)
         staging = [task for task in remote.overlapped.staged.values() if not task.done()]
 
-        async def send(index: int) -> None:
+        async def send(batch: list[int]) -> None:
             async with window:
                 # The first layers are finished last, so they may still be being staged. If this host's
                 # slices closed their step now, their replication would compete with them for its link.
                 # Other hosts' slices do not wait, because those hosts' links may be idle already.
-                if staging and router.groups([index])[0].member.host == remote.host:
+                if staging and router.groups(batch)[0].member.host == remote.host:
                     await asyncio.wait(staging, timeout=MAX_ORDERING_DELAY)
-                await router.send_to_all(self._send_group, slices=[index])
+                await router.send_to_all(self._send_group, slices=batch)
 
-        return gather_or_cancel(map(send, sorted(self._open)))
+        return gather_or_cancel(map(send, self._batches(remote)))
+
+    def _batches(self, remote: Remote) -> list[list[int]]:
+        """Divide the open slices into lists that share a request, in ascending order.
+
+        A table that is cut for many hosts has small slices, but its requests should follow the hosts.
+        So adjacent slices share one if they have the same primary, and return from the same replica.
+        A shard keeps staged and compressed sums slice by slice, so those have requests of their own.
+        """
+        entry = self._router.entry
+        most = BATCH_BYTES // (ITEMSIZE * entry.spec.bounds[1])
+        if entry.spec.slice_multiple == 1 or self._encoded:
+            most = 1
+        batches: list[list[int]] = []
+        last_route = None
+        for index in sorted(self._open):
+            route = None
+            if most > 1 and index not in remote.overlapped.staged:
+                route = (entry.chains[index][0], self._near_backup(index, remote))
+            continues = route and route == last_route and batches[-1][-1] == index - 1
+            if not continues or len(batches[-1]) == most:
+                batches.append([])
+            batches[-1].append(index)
+            last_route = route
+        return batches
+
+    def _near_backup(self, index: int, remote: Remote) -> Member | None:
+        """Return a slice's backup on the worker's host, unless its primary is there too."""
+        members = self._router.source.view.map.members
+        for depth, member in enumerate(self._router.entry.chains[index]):
+            if members[member].host == remote.host:
+                return members[member] if depth else None
+        return None
 
     async def _send_group(self, call: GroupCall) -> None:
         """Send one primary its part of the sums, and poll it until the step closes.
@@ -303,8 +335,9 @@ class StepPush:
             if self._into is not None and reply.versions:
                 self._into.record_versions(group.indices, reply.versions)
                 if remote is not None:
-                    is_next = reply.versions[0].step == self._step + 1
-                    remote.overlapped.on_weights(group.indices[0] if is_next else None)
+                    for index, version in zip(group.indices, reply.versions, strict=True):
+                        is_next = version.step == self._step + 1
+                        remote.overlapped.on_weights(index if is_next else None)
 
     async def _request(
         self, call: GroupCall, into: PulledTable | None, staged: int = 0, handed: int = 0
@@ -360,15 +393,16 @@ class StepPush:
         ]
 
     async def _request_remotely(self, call: GroupCall, remote: Remote) -> PushSumsReply:
-        """Make the `_request` for one slice with as few bytes between hosts as possible.
+        """Make the `_request` for a batch of slices with as few bytes between hosts as possible.
 
         The weights come from a backup if that is on the worker's host and the primary is not. With
         compression, only replicas on that host return weights, and the worker pulls the other slices.
         """
-        (ref,), is_near = call.group.refs, call.group.member.host == remote.host
+        ref = call.group.refs[0]
+        is_near = call.group.member.host == remote.host
         members = self._router.source.view.map.members
         backups = [members[member] for member in self._router.entry.chains[ref.slice][1:]]
-        near = None if is_near else next((m for m in backups if m.host == remote.host), None)
+        near = self._near_backup(ref.slice, remote)
         backup = near if self._into is not None and ref not in self._unhelpful else None
         into = None if backup is not None or (self._encoded and not is_near) else self._into
         staged = handed = 0
@@ -385,7 +419,7 @@ class StepPush:
             reply = await self._request(call, into)
         if backup is None or not reply.closed:
             return reply
-        if versions := await self._pull_backup(call, backup, ref):
+        if versions := await self._pull_backup(call, backup):
             return replace(reply, versions=versions)
         if reply.committed > self._step:
             self._unhelpful.add(ref)
@@ -393,24 +427,23 @@ class StepPush:
         # the push polls the primary, and follows the slice to its next one.
         return replace(reply, closed=False, squares=[])
 
-    async def _pull_backup(
-        self, call: GroupCall, backup: Member, ref: SliceRef
-    ) -> list[SliceVersion]:
-        """Pull a slice's next weights from a backup; return their version, or nothing on failure."""
+    async def _pull_backup(self, call: GroupCall, backup: Member) -> list[SliceVersion]:
+        """Pull a group's next weights from a backup; return their versions, or nothing on failure."""
         assert self._into is not None
         router = self._router
-        if router.entry.chain_versions[ref.slice] != ref.chain_version:  # it may have been removed
-            return []
+        refs = call.group.refs
+        if any(router.entry.chain_versions[index] != version for index, version in refs):
+            return []  # the backup may have been removed
         try:
             reply = await router.pool.request(
                 backup.address,
-                PullBackup(router.table, ref, self._step + 1, self._wait),
+                PullBackup(router.table, refs, self._step + 1, self._wait),
                 timeout=router.timeout,
                 into=[call.part(self._into.weights)],
                 attempt=router.attempt,
             )
         except ParamserverError as error:
-            log.debug("cannot pull slice %s from its backup: %s", ref.slice, error)
-            self._unhelpful.add(ref)
+            log.debug("cannot pull slices %s from their backup: %s", call.group.indices, error)
+            self._unhelpful.update(refs)
             return []
         return reply.versions

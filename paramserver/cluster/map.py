@@ -35,6 +35,8 @@ from paramserver.cluster.map_entries import (
 )
 from paramserver.cluster.messages import MapVersion, RandomId
 from paramserver.config import (
+    BATCH_BYTES,
+    ITEMSIZE,
     MAX_SAFE_INTEGER,
     Attempt,
     FrozenModel,
@@ -281,7 +283,8 @@ class ClusterMap(FrozenModel):
         hosts = [shard.host for shard in shards]
         chains = balanced(place(spec.slices, hosts, replicas), hosts)
         if spec.has_dense_steps and attempt is not None and len(set(hosts)) > 1:
-            chains = interleave(chains)
+            stripes = spec.size * ITEMSIZE // BATCH_BYTES
+            chains = interleave(chains, stripes) if spec.slice_multiple > 1 else interleave(chains)
         entry = TableEntry(
             spec=spec,
             attempt=attempt if attempt is not None else revision % (1 << 32),

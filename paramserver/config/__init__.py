@@ -191,10 +191,12 @@ if TYPE_CHECKING:
         key_path,
     )
     from paramserver.config.spec.slicing import (
+        BATCH_BYTES,
         ITEMSIZE,
         MAX_SLICES,
         MIN_SLICE_BYTES,
         MIN_SPREAD_BYTES,
+        slice_multiple_for,
     )
     from paramserver.config.spec.table import (
         DEFAULT_DENSITY,

@@ -64,7 +64,8 @@ def resume_plan(checkpoint: Checkpoint, plan: Plan[RecipeTask]) -> Plan[RecipeTa
     before.untrained_loss = spec.untrained_loss  # computing it would need rows
     expected = before.spec(spec.name, 1, spec.table.microbatches)
     # A resumed run keeps its slices, whatever its recipe asks of a new run.
-    table = expected.table.model_copy(update={"min_slice_bytes": spec.table.min_slice_bytes})
+    slicing = spec.table.model_dump(include={"min_slice_bytes", "slice_multiple"})
+    table = expected.table.model_copy(update=slicing)
     expected = expected.model_copy(update={"table": table})
     for key in DERIVED_FIELDS:
         if getattr(expected, key) != getattr(spec, key):

@@ -7,5 +7,6 @@
 - `versions` lists and opens the versions of a run that follows its data.
 - `export` assembles a model file from a snapshot or from a checkpoint.
 - `warm_start` presents the weights of a model as the slices of a checkpoint.
+- `reslicing` presents a checkpoint with other slices than it was written with.
 - `optimizer_state` copies the state that a warm start keeps from the earlier run's checkpoint.
 """

@@ -37,6 +37,7 @@ from paramserver.checkpoint.rows import MappedRows
 from paramserver.checkpoint.runs import chains
 from paramserver.checkpoint.runs.export import ModelExport
 from paramserver.checkpoint.runs.optimizer_state import OptimizerState
+from paramserver.checkpoint.runs.reslicing import ReslicedCheckpoint
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import Checkpoint, attempt_and_step, folder_name, step_of
 from paramserver.checkpoint.runs.snapshots import RunSnapshots, Snapshot
@@ -302,7 +303,11 @@ class Checkpointer:
         chain = checkpoint.manifest.chain
         read = FolderFiles(self._calls, checkpoint.log, folder, chain).read
         self._named = checkpoint if checkpoint.is_named else None
-        if slices:
+        table = self._spec.table
+        if table is not None and table.bounds != checkpoint.manifest.table_spec().bounds:
+            resliced = ReslicedCheckpoint(checkpoint, table)
+            await self._load(resliced.slices, folder, None, partial(self._calls.run, resliced.read))
+        elif slices:
             await self._load(slices, folder, _path_of(checkpoint.log.directory), read, chain)
         await self._resume(checkpoint.run, max((one.updates for one in slices), default=0))
 

@@ -69,6 +69,7 @@ class ModelExport:
     async def read_from(self, checkpoint: Checkpoint, *, rows: bool) -> None:
         """Read a checkpoint's dense weights into this export, and its rows if ``rows`` is True."""
         manifest, run = checkpoint.manifest, self._calls.run
+        self._spec = manifest.table_spec()  # an earlier attempt may have had other slices
         for index, stored in enumerate(manifest.slices):
             content = await run(checkpoint.read_slice_file, index, 0, size=stored.files[0].size)
             await self.write(index, 0, [content])

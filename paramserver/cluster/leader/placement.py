@@ -41,16 +41,17 @@ def place(slices: int, hosts: Sequence[str], replicas: int) -> list[tuple[int, t
     ]
 
 
-def interleave(layout: Layout) -> Layout:
+def interleave(layout: Layout, stripes: int = MAX_STRIPES) -> Layout:
     """Reorder a table's chains, so that the primaries take turns along the table.
 
     Workers send a gradient from its end to its start, and need the weights in the opposite order. With
-    one contiguous range per primary, all traffic would pass through one host's link at a time.
+    one contiguous range per primary, all traffic would pass through one host's link at a time. The
+    result has at most ``stripes`` ranges, but at least one for each primary.
     """
     chains: dict[int, list[Replicas]] = {}
     for slices, chain in layout:
         chains.setdefault(chain[0], []).extend([chain] * slices)
-    turns = max(MAX_STRIPES // len(chains), 1)
+    turns = max(min(stripes, MAX_STRIPES) // len(chains), 1)
     numbered = [
         (turn, chain)
         for own in chains.values()

@@ -23,6 +23,8 @@ Elsewhere they cost more CPU time than they save.
 """
 MIN_SPREAD_BYTES = 192 * 1024
 """A smaller model is not spread over all hosts, because the requests would cost more than its bytes."""
+BATCH_BYTES = 500_000
+"""The bytes up to which adjacent slices of a table that is cut for many hosts share a request."""
 MAX_SLICES = 4096
 MAX_MIXED_SLICE_BYTES = 16 * 1024 * 1024
 """The most bytes of dense weights in a slice that also has rows. It is larger than `MAX_SLICE_BYTES`
@@ -31,7 +33,9 @@ because each additional slice makes requests for rows more expensive.
 
 
 @lru_cache(maxsize=64)
-def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ...]:
+def slice_bounds(
+    size: int, min_slice_bytes: int | None = None, multiple: int = 1
+) -> tuple[int, ...]:
     """Partition a table of ``size`` elements into slices.
 
     A large enough table has at least 16 slices of at most 4 MiB; slices are larger only if there
@@ -44,6 +48,8 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
             from 1 MB, 4 from 4 MB, 8 from 16 MB and 16 from 64 MB. A step costs a worker about
             ``slices * overhead + bytes / slices``, so the best number of slices grows with the square
             root of the table's size.
+        multiple: If above 1, the slices have equal sizes, and their number is rounded up to a multiple
+            of this, as far as their minimum size allows.
 
     Returns:
         The boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``.
@@ -56,6 +62,10 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
     total, slices = size * ITEMSIZE, TARGET_SLICES
     while min_slice_bytes is None and slices > 1 and total < slices**2 * SLICE_OVERHEAD_BYTES:
         slices //= 2
+    if multiple > 1:
+        slices = max(slices, -(-total // MAX_SLICE_BYTES))
+        slices += -slices % multiple
+        min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES
     slice_bytes = max(
         min(-(-total // slices), MAX_SLICE_BYTES), -(-total // MAX_SLICES), min_slice_bytes or 0
     )
@@ -65,6 +75,24 @@ def slice_bounds(size: int, min_slice_bytes: int | None = None) -> tuple[int, ..
         half = -(-slice_bytes // (2 * ALIGNMENT)) * ALIGNMENT // ITEMSIZE
         starts[-2:] = range(starts[-2], size, half)
     return (*starts, size)
+
+
+def slice_multiple_for(size: int, hosts: int) -> int:
+    """Return the ``multiple`` for `slice_bounds` that spreads ``size`` elements evenly over ``hosts``.
+
+    The result also suits any smaller number of hosts, since some may be lost. Twelve slices divide
+    among up to four. With three slices for each host, none has over 4/3 of its share, and so none sends
+    over 7/6 of the bytes of ring all-reduce. Two hosts send equally many bytes, whichever has a slice.
+    """
+    total = size * ITEMSIZE
+    if hosts <= 2 or total < MIN_SPREAD_BYTES or total >= 8 * hosts * MAX_SLICE_BYTES:
+        return 1
+    if hosts <= 4:
+        return 12
+    multiple = 48
+    while multiple < 3 * hosts and 2 * multiple <= min(total // MIN_SLICE_BYTES, MAX_SLICES):
+        multiple *= 2
+    return multiple
 
 
 @lru_cache(maxsize=64)

@@ -251,6 +251,7 @@ class TableSpec(FrozenModel):
         shapes: The shapes of the arrays that clients see; see `paramserver.config.spec.shapes`.
         min_slice_bytes: The minimum size of a slice, from 4 KiB to 4 MiB; None means 500 kB or more.
             Smaller slices spread a small table over more shards.
+        slice_multiple: The number of slices is a multiple of this, which a run chooses for its hosts.
         rows: The sparse tables, by name. Each slice holds a range of their keys beside its dense
             elements, and updates both together. Clipping applies only to the dense elements.
         row_slices: With ``rows``, the number of slices, unless the dense elements need more.
@@ -265,6 +266,7 @@ class TableSpec(FrozenModel):
     state: Annotated[int, Field(ge=0)] = 0
     shapes: Any = None
     min_slice_bytes: Annotated[int, Field(ge=MIN_SLICE_BYTES, le=MAX_SLICE_BYTES)] | None = None
+    slice_multiple: Annotated[int, Field(gt=0, le=MAX_SLICES)] = 1
     rows: dict[SparseTableName, RowsSpec] = Field(
         default_factory=dict, max_length=MAX_SPARSE_TABLES
     )
@@ -276,7 +278,7 @@ class TableSpec(FrozenModel):
         """The slice boundaries in elements: slice ``i`` is ``[bounds[i], bounds[i + 1])``."""
         if self.rows:
             return even_bounds(self.size, self.row_slices)
-        return slice_bounds(self.size, self.min_slice_bytes)
+        return slice_bounds(self.size, self.min_slice_bytes, self.slice_multiple)
 
     @property
     def has_dense_steps(self) -> bool:

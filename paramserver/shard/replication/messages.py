@@ -8,7 +8,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field, Strict
 
 from paramserver.base import ChainOwner
-from paramserver.config import RateValue
+from paramserver.config import MAX_SLICES, RateValue
 from paramserver.rpc import Count, RequestMessage, Seconds, message
 from paramserver.shard.messages import Magnitude, Name, PullReply, SliceRef
 
@@ -247,7 +247,7 @@ class PullBackup(RequestMessage[PullReply]):
     """Ask a backup for the weights of a BSP step, and wait up to ``wait`` seconds until it has them."""
 
     table: str
-    slice: SliceRef
+    slices: Annotated[list[SliceRef], Field(max_length=MAX_SLICES)]
     step: Count
     wait: Seconds
 

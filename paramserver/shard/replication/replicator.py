@@ -539,14 +539,18 @@ class Replicator:
         """
         message, replicated = request.message, self._replicated(request)
         await self._applier.published.until(
-            lambda: replicated.backup_at(message.slice).step >= message.step,
+            lambda: all(replicated.backup_at(ref).step >= message.step for ref in message.slices),
             min(message.wait, LONG_POLL_FRACTION * self._timeout),
         )
-        backup = replicated.backup_at(message.slice)
-        if backup.current is None or backup.step != message.step:
-            return Response(PullReply(False, []))
-        version = SliceVersion(message.slice.chain_version, backup.n, backup.step)
-        return Response(PullReply(True, [version]), [backup.current.array.data.cast("B")])
+        versions = []
+        body = []
+        for ref in message.slices:
+            backup = replicated.backup_at(ref)
+            if backup.current is None or backup.step != message.step:
+                return Response(PullReply(False, []))
+            versions.append(SliceVersion(ref.chain_version, backup.n, backup.step))
+            body.append(backup.current.array.data.cast("B"))
+        return Response(PullReply(True, versions), body)
 
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:

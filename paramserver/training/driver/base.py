@@ -87,6 +87,7 @@ class BaseDriver(ABC):
 
     Attributes:
         started: True once the scheduler has replied.
+        expected_hosts: The number of hosts that will have a shard, if the caller knows it before `run`.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class BaseDriver(ABC):
     ) -> None:
         self.plan, self.output = replace(plan, log=plan.log or RunLog(open_log(output))), output
         self.started = False
+        self.expected_hosts = 1
         self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
         self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
         kinds = plan.resume.checkpoint.run.get("kinds", ()) if plan.resume is not None else ()
@@ -216,6 +218,7 @@ class BaseDriver(ABC):
             TryAgain: The run was unreachable for ``recovery_timeout`` seconds, or while stopping.
             UserError: Another driver owns the run, or the cluster rejected its specification.
             Rewound: A follow run needs another attempt, from its newest version.
+            Outgrown: The run needs another attempt, with more slices.
         """
         result.approximation = self._spec.approximation
         await self._submit()

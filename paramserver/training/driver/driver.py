@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from paramserver.base import (
@@ -35,6 +36,7 @@ from paramserver.training.driver.ownership import (
     can_adopt,
 )
 from paramserver.training.driver.plan import Plan
+from paramserver.training.driver.spreading import HostGrowth, Outgrown, spread_over
 from paramserver.training.driver.table_saver import TableSaver
 from paramserver.training.result import Result
 from paramserver.training.task import RunSolver, Task
@@ -66,6 +68,13 @@ class Driver(BaseDriver):
         self._solving: asyncio.Task[None] | None = None
         self._follower: Follower | None = None
         self._has_adopted = False
+        self._growth = HostGrowth()
+
+    @property
+    def _shard_hosts(self) -> int:
+        """The number of hosts that have a shard."""
+        members = self._peer.coordinator.members.current.values()
+        return len({one.host for one in members if "shard" in one.roles and not one.leaving})
 
     async def _choose_attempt(self, previous: RunSpec | None) -> RunSpec:
         spec = self._spec
@@ -74,6 +83,8 @@ class Driver(BaseDriver):
         )
         if previous is not None and self._has_adopted:
             return previous.model_copy(update={"driver": spec.driver, "tenure": spec.tenure})
+        hosts = max(self.expected_hosts, self._shard_hosts)
+        self._spec = spread_over(spec, hosts, has_trained=self.plan.resume is not None)
         return await super()._choose_attempt(previous)
 
     async def _begin_attempt(self) -> None:
@@ -133,6 +144,15 @@ class Driver(BaseDriver):
         if self._follower is not None:
             await self._follower.observe(state)
         await super()._observe(result, state, group)
+        saver = self._saver
+        assert isinstance(saver, TableSaver)
+        if self._growth.needs_restart(self._spec, self._shard_hosts, self._loop.time()):
+            saver.checkpoint_then(partial(self._restart_with_more_slices, result), group)
+
+    def _restart_with_more_slices(self, result: Result) -> None:
+        if result.status == "running" and not self.stopping:
+            echo(f"spreading the model over {self._shard_hosts} hosts, from a new checkpoint")
+            raise Outgrown
 
     async def _serve_blobs(self) -> None:
         """Serve the task's blobs, if it has any, until cancelled."""

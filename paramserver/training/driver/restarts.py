@@ -10,6 +10,7 @@ from paramserver.base import echo, pluralize
 from paramserver.errors import BadCheckpoint, SlicesLost, WorkersOutOfMemory
 from paramserver.training.driver.base import BaseDriver
 from paramserver.training.driver.follower import Rewound
+from paramserver.training.driver.spreading import Outgrown
 from paramserver.training.result import Result
 
 D = TypeVar("D", bound=BaseDriver)
@@ -48,7 +49,7 @@ async def drive(
         newest = log.newest if log else None
         try:
             return await driver.run(result)
-        except Rewound:
+        except (Rewound, Outgrown):
             driver = driver.next_attempt(
                 await loop.run_in_executor(None, driver.plan.latest_resume)
             )

@@ -9,7 +9,7 @@ import json
 import logging
 import math
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -108,6 +108,19 @@ class TableSaver(RunSaver):
             self._solver.checkpoint_next(lambda: self._save_and_report(number))
         else:
             self._saving = group.create_task(self._save_and_report(number))
+
+    def checkpoint_then(self, action: Callable[[], None], group: asyncio.TaskGroup) -> None:
+        """Write a checkpoint in ``group`` after any that is in progress; call ``action`` on success."""
+        earlier = self._saving
+
+        async def save() -> None:
+            if earlier is not None:
+                await asyncio.wait({earlier})
+            directory, _ = await self.checkpoint()
+            if directory is not None:
+                action()
+
+        self._saving = group.create_task(save())
 
     async def save_version(self, version: Version) -> Checkpoint:
         """Try once to save a follow run's current state as a new version.

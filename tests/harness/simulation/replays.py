@@ -134,11 +134,13 @@ class ReplayChecker:
 
     def _check_served(self, push: StepPush, call: GroupCall) -> None:
         assert push._into is not None
-        (index,), step = call.group.indices, push._step + 1
-        weights = bytes(call.part(push._into.weights))
-        states = self._states.get((call.router.table, call.router.attempt, index, step), ())
-        if not any(state.startswith(weights) for state in states):
-            self._fail(f"a backup served weights that slice {index} never had at step {step}")
+        step = push._step + 1
+        bounds = call.group.entry.spec.bounds
+        for index in call.group.indices:
+            weights = push._into.weights[bounds[index] : bounds[index + 1]].tobytes()
+            states = self._states.get((call.router.table, call.router.attempt, index, step), ())
+            if not any(state.startswith(weights) for state in states):
+                self._fail(f"a backup served weights that slice {index} never had at step {step}")
 
 
 def _bits(replica: SliceState) -> bytes:

@@ -478,6 +478,7 @@ def _draw_scenario(rng: Random) -> Scenario:
             microbatches=rng.randint(1, workers + 1) if consistency == "bsp" else 1,
             optimizer=Optimizer(name="sgd", learning_rate=1.0),
             min_slice_bytes=MIN_SLICE_BYTES,
+            slice_multiple=2 if batch == 16 else 1,  # the same slices, which then share requests
         ),
         staleness=rng.randint(0, 3),
         batch_size=batch,

@@ -91,7 +91,7 @@ class Comparison:
         return "\n".join(lines)
 
 
-class _FastShardsLoop(SimulatedLoop):
+class FastShardsLoop(SimulatedLoop):
     """A loop on which a shard's updates do not take the compute time of the worker in its process."""
 
     def run_in_executor(self, executor: Any, *call: Any) -> asyncio.Future[Any]:  # type: ignore[override]
@@ -105,7 +105,7 @@ def compare(setup: Setup) -> Comparison:
     Raises:
         InvariantViolation: The run ended or stalled.
     """
-    loop = _FastShardsLoop(0)
+    loop = FastShardsLoop(0)
     loop.max_callbacks = MAX_CALLBACKS + 100 * setup.workers**2  # each peer reads every member
     random.seed(0)
     equal_workers = mock.patch.object(arithmetic, "MAX_PAUSE", 0.0)

@@ -362,11 +362,11 @@ async def test_invalid_staging_ends_only_its_request(rig: Rig) -> None:
         (part[1:], push, BadMessage),
         (np.nan * part, push, NonFinite),
         (part, replace(stage, token=-1), BadMessage),
-        (part, PullBackup("t", first, 0, 0.0), Moved),
-        (part, PullBackup("t", (1 << 40, 0), 0, 0.0), Moved),
-        (part, PullBackup("t", (-1, 0), 0, 0.0), Moved),
-        (part, PullBackup("t", first, 0, math.nan), BadMessage),
-        (part, PullBackup("other", first, 0, 0.0), UnknownTable),
+        (part, PullBackup("t", [first], 0, 0.0), Moved),
+        (part, PullBackup("t", [(1 << 40, 0)], 0, 0.0), Moved),
+        (part, PullBackup("t", [(-1, 0)], 0, 0.0), Moved),
+        (part, PullBackup("t", [first], 0, math.nan), BadMessage),
+        (part, PullBackup("other", [first], 0, 0.0), UnknownTable),
     ]
     for body, message, error in attempts:
         assert (await rig.send(stage, body)).stored
