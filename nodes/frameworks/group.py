@@ -283,6 +283,7 @@ class Group(Protocol):
         note: bytes = b"",
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
+        exact: int = 0,
     ) -> Collective:
         """Begin the next collective.
 
@@ -295,6 +296,7 @@ class Group(Protocol):
             stream: If given, the arrays may be compressed, as the settings ask. The error is added
                 to the next collective with this name and these sizes. Otherwise, the sums are exact.
             dtypes: The type of each array's total. By default, all are float32.
+            exact: The number of arrays at the end that are never compressed.
         """
 
     def report_step(self, summary: StepSummary) -> None:
@@ -358,6 +360,7 @@ class LocalGroup:
         note: bytes = b"",
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
+        exact: int = 0,
     ) -> Collective:
         """Begin a collective whose arrays are returned as they are, so they may stay on a device."""
         return _LocalCollective(parts, len(sizes), note)

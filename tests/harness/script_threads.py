@@ -130,6 +130,7 @@ class _Worker(LocalGroup):
         note: bytes = b"",
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
+        exact: int = 0,
     ) -> Collective:
         self._number += 1
         shared = self._threads.collectives.setdefault(self._number, _Shared())

@@ -7,6 +7,7 @@ imports neither optax nor Flax: their objects are pytrees, and it knows Flax NNX
 - `backend` gives the run access to the script's models and optimizers.
 - `gradients` adds up the gradients of a step's microbatches.
 - `variables` combines what the microbatches do to batch statistics, metrics and random streams.
+- `statistics` lets batch statistics travel as a sum.
 - `state` converts arrays and pytrees for joining workers and checkpoints.
 """
 

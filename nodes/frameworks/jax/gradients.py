@@ -7,14 +7,21 @@ sum over a worker's microbatches is copied to the host.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
 from nodes.frameworks.group import Collective, Total
+from nodes.frameworks.jax.statistics import (
+    AuxStatistics,
+    SummedStatistics,
+    find_in_aux,
+    match_state,
+)
 from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
 from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeSum
 from paramserver.errors import UserError
@@ -25,18 +32,21 @@ FLOAT_TYPES = ("float32", "bfloat16", "float16")
 """The types of gradient that float32 represents exactly."""
 
 
-class Structure(NamedTuple):
+@dataclass(frozen=True)
+class Structure:
     """The pytree structure, shapes and types of the values that ``run.accumulate`` receives.
 
     Attributes:
         grads: The tree structure of the gradient.
         aux: That of the auxiliary values.
         leaves: The shape and the type of each leaf of the gradient.
+        statistics: The auxiliary values that may be running statistics.
     """
 
     grads: Any
     aux: Any
     leaves: tuple[tuple[tuple[int, ...], Any], ...]
+    statistics: AuxStatistics = field(default=(), compare=False)
 
 
 @jax.jit
@@ -85,6 +95,19 @@ class JaxGradients:
         self._changes, self.structure, self._stays_on_device = changes, structure, stays_on_device
         self.sizes = [int(np.prod(shape)) for shape, _ in structure.leaves] if structure else []
         self.dtypes = [dtype.name for _, dtype in structure.leaves] if structure else []
+        self._leaves = len(self.sizes)
+        before = changes.before
+        self._variables = SummedStatistics(
+            {k: v for k, v in before.items() if changes.is_statistic(k)}
+        )
+        self._in_aux = SummedStatistics(
+            match_state(structure.statistics, before) if structure else {}
+        )
+        self.statistics = 0
+        if self._variables.size or self._in_aux.size:
+            self.statistics = 2
+            self.sizes = [*self.sizes, self._variables.size, self._in_aux.size]
+            self.dtypes = [*self.dtypes, "float32", "float32"]
         self.result: tuple[Any, Any] | None = None
         self._copying: list[tuple[Collective, int, Any]] = []
 
@@ -104,7 +127,7 @@ class JaxGradients:
             raise UserError(f"a gradient is of type {kind}, but gradients are added in float32")
         structure = Structure(tree, aux_tree, tuple((one.shape, one.dtype) for one in leaves))
         if self.structure is None and microbatch.is_probe:
-            self.structure = structure
+            self.structure = replace(structure, statistics=find_in_aux(aux))
         if structure != self.structure:
             raise UserError(
                 "run.accumulate() got other pytrees than in this loop's first step: give each "
@@ -127,18 +150,32 @@ class JaxGradients:
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
         """End a microbatch, and add its gradient to ``sums``.
 
-        The result, for `apply`, has its number of examples, its auxiliary values and the NNX
-        variables that it has changed.
+        The result, for `apply`, has its number of examples, whether its statistics are in the sums,
+        its other auxiliary values, and the other NNX variables that it has changed.
         """
         changed = self._changes.take()
-        microbatch.normalizes = bool(self._aux) or any(map(self._changes.is_statistic, changed))
-        for index in range(len(self.sizes)):
+        has_arrays = any(map(np.ndim, self._aux or ()))
+        microbatch.normalizes = has_arrays or any(map(self._changes.is_statistic, changed))
+        for index in range(self._leaves):
             sums.add(index, self._take(index) if self._fresh else None)
+        aux = self._aux if microbatch.weight else None
+        terms = [None] * self.statistics
+        is_summed = microbatch.following is not None
+        if is_summed:
+            terms = [
+                self._variables.term(changed, microbatch.examples),
+                self._in_aux.term(dict(enumerate(aux or ())), microbatch.examples),
+            ]
+            changed = {k: v for k, v in changed.items() if k not in self._variables.before}
+            if aux is not None:
+                aux = [None if i in self._in_aux.before else one for i, one in enumerate(aux)]
+        for index, term in enumerate(terms, self._leaves):
+            sums.add(index, term)
         for collective, index, array in self._copying:
             on_host = np.asarray(array)
             collective.send(index, on_host.view(STORAGE_TYPES[array.dtype.name]))
         self._fresh, self._copying = [], []
-        return microbatch.examples, self._aux if microbatch.weight else None, changed
+        return microbatch.examples, is_summed, aux, changed
 
     def widen(self, array: Any) -> Any:
         """Return the array, which has become float32 with its microbatch's factor."""
@@ -168,19 +205,30 @@ class JaxGradients:
             array.copy_to_host_async()
             self._copying.append((collective, index, array))
 
+    def can_apply(self, trees: Sequence[Any]) -> bool:
+        """Return True, because a mean over the microbatches always follows from their sum."""
+        return True
+
     def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """Store the step's gradient in `result`, and merge all microbatches' changes to variables."""
         assert loss_scale == 1, "a JAX script scales its own loss"
-        examples, auxes, changes = zip(*trees, strict=True)
+        examples, summed, auxes, changes = zip(*trees, strict=True)
         self._changes.apply(changes, examples)
+        if all(summed):
+            self._changes.assign(self._variables.means(total.arrays[-2], sum(examples)))
         if self.structure is None:
             return
         # The arrays may be borrowed, so the device must have read them before this method returns.
-        leaves = _unflatten(self.structure.leaves, list(total.arrays), np.float32(scale))
+        leaves = _unflatten(
+            self.structure.leaves, list(total.arrays[: self._leaves]), np.float32(scale)
+        )
         grads = self.structure.grads.unflatten([leaf.block_until_ready() for leaf in leaves])
         weights = [count for count, aux in zip(examples, auxes, strict=True) if aux is not None]
         columns = zip(*(aux for aux in auxes if aux is not None), strict=True)
         means = [_mean(column, weights) for column in columns]
+        if all(summed) and weights:
+            for index, mean in self._in_aux.means(total.arrays[-1], sum(weights)).items():
+                means[index] = mean
         self.result = grads, self.structure.aux.unflatten(means) if weights else None
 
     def close(self) -> None:

@@ -86,12 +86,15 @@ class Changes:
     """Detects, undoes and merges the changes that microbatches make to a JAX script's state.
 
     The state is a dict of pytrees. Call `take` after each microbatch, and `apply` after the step.
+
+    Attributes:
+        before: The value of each leaf at the start of the step, by name.
     """
 
     def __init__(self, state: dict[str, Any]) -> None:
         self._state = state
         self._leaves = self._find()
-        self._before = {name: value_of(leaf) for name, leaf in self._leaves.items()}
+        self.before = {name: value_of(leaf) for name, leaf in self._leaves.items()}
 
     def _find(self) -> dict[str, Any]:
         """Return the leaves by name. A variable that several objects share appears once."""
@@ -105,7 +108,7 @@ class Changes:
     def seed(self, microbatch: Microbatch) -> None:
         """Give the random streams the keys of a microbatch."""
         names = [name for name, leaf in self._leaves.items() if is_kind(leaf, "RngKey")]
-        keys = keys_for([self._before[name] for name in names], microbatch)
+        keys = keys_for([self.before[name] for name in names], microbatch)
         for name, key in zip(names, keys, strict=True):
             self._leaves[name].set_raw_value(key)
 
@@ -116,7 +119,7 @@ class Changes:
         """
         leaves, arrays = self._find(), {}
         changed = dict.fromkeys(sorted(leaves.keys() ^ self._leaves.keys()))
-        for name, old in self._before.items():
+        for name, old in self.before.items():
             if (new := value_of(leaves.get(name))) is old or is_kind(leaves.get(name), *ignored):
                 continue
             if isinstance(old, jax.Array) and old.is_deleted():
@@ -142,13 +145,18 @@ class Changes:
                 )
         for name, leaf in self._leaves.items():
             if is_variable(leaf):
-                leaf.set_raw_value(self._before[name])
+                leaf.set_raw_value(self.before[name])
         return changed
+
+    def assign(self, values: dict[str, Any]) -> None:
+        """Set variables by name."""
+        for name, value in values.items():
+            self._leaves[name].set_raw_value(value)
 
     def apply(self, changes: Sequence[dict[str, Any]], examples: Sequence[int]) -> None:
         """Update the variables from the results of `take` for all microbatches, in order."""
         for name in dict.fromkeys(name for changed in changes for name in changed):
-            variable, old, role = self._leaves[name], self._before[name], name.rpartition(".")[2]
+            variable, old, role = self._leaves[name], self.before[name], name.rpartition(".")[2]
             values = [changed.get(name, old) for changed in changes]
             is_metric = is_kind(variable, "MetricState")
             is_counter = (

@@ -173,6 +173,7 @@ class Batch:
         scaling = context.backend.scaling
         scaling.agree(self._script.workers, self._step, steps_alone=context.steps_alone)
         gradients = context.new_gradients()
+        self._gradient_arrays = len(gradients.sizes) - gradients.statistics
         rounds = self._rounds
         own = rounds.begin_microbatches(parts) if rounds else range(parts)
         examples = sum(len(self._spans[i]) for i in own)
@@ -244,13 +245,17 @@ class Batch:
             return False
         return any(record.needs_repeats for record in records)
 
+    def _is_finite(self, total: Total) -> bool:
+        arrays = total.arrays[: self._gradient_arrays]
+        return all(array is None or all_finite(array) for array in arrays)
+
     def _has_mixed_overflow(self, total: Total, records: Sequence[_Record]) -> bool:
         """Return True if the gradient is not finite, and only some of the workers would skip it."""
         backend = self._context.backend
         if not backend.scaling.is_mixed:
             return False
         tables = [one for record in records for one in backend.row_gradients(record.tree).values()]
-        return not (_is_finite(total) and all(all_finite(rows.ravel()) for _, rows in tables))
+        return not (self._is_finite(total) and all(all_finite(rows.ravel()) for _, rows in tables))
 
     def _backs_off(self, total: Total, records: Sequence[_Record]) -> bool:
         """Lower the loss scale and return True, if that may cure a `_has_mixed_overflow`."""
@@ -282,7 +287,13 @@ class Batch:
                 compared = self._examples if self._compares_content else None
                 note = encode(note_examples(context, compared), script.framework)
                 collective = script.group.begin(
-                    label, parts, gradients.sizes, note, stream, gradients.dtypes
+                    label,
+                    parts,
+                    gradients.sizes,
+                    note,
+                    stream,
+                    gradients.dtypes,
+                    gradients.statistics,
                 )
             total = yield from self._compute(collective, history, parts, own, gradients)
             if len(set(total.workers.values())) > 1:
@@ -294,9 +305,11 @@ class Batch:
             ]
             if self._needs_repeats(records):
                 return total, records
-            if any(record.is_invalid for record in records):
+            if not gradients.can_apply([record.tree for record in records]):
+                history.sums_statistics = False
+            elif any(record.is_invalid for record in records):
                 history.sends_early = False
-            elif context.steps_alone or gradients.expects_overflow or _is_finite(total):
+            elif context.steps_alone or gradients.expects_overflow or self._is_finite(total):
                 return total, records
             elif (
                 alone := (yield from self._diagnose(label, history, parts, gradients))
@@ -316,7 +329,7 @@ class Batch:
         total = yield from self._compute(
             collective, replace(history, sends_early=False), parts, range(parts), gradients
         )
-        is_finite_here = _is_finite(total)
+        is_finite_here = self._is_finite(total)
         healthy = self._script.exchange(f"the check of {label}", is_finite_here)
         if not is_finite_here and any(healthy.values()):
             raise FaultyWorker(
@@ -353,6 +366,13 @@ class Batch:
                 may_round=context.splitter.follows_workers,
             )
             sums = SubtreeSum(sum(map(len, pieces)), gradients, sender.send)
+            following = None
+            if gradients.statistics and history.sums_statistics and len(indices) > 1:
+                later = [self._spans[i] for i in indices[work.stop :]]
+                following = sum(map(len, pieces))
+                following += sum(
+                    len(context.splitter.pieces(self._step, one, self.sizes)) for one in later
+                )
             notes = []
             for own in pieces:
                 records = []
@@ -360,6 +380,9 @@ class Batch:
                     done = self._body.microbatch(
                         part, unit=self.size * history.unit, expected_calls=expected_calls
                     )
+                    if following is not None:
+                        following -= 1
+                        done.following = following
                     sender.microbatches.append(done)
                     tree = yield from self._body.execute(
                         self._body.load(part), done, sums, gradients
@@ -444,7 +467,3 @@ def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:
         tree,
         output,
     )
-
-
-def _is_finite(total: Total) -> bool:
-    return all(array is None or all_finite(array) for array in total.arrays)

@@ -21,7 +21,7 @@ from nodes.frameworks.loop.body import Body
 from nodes.frameworks.loop.measurements import FAILED, INCONCLUSIVE, PASSED, Measurement, difference
 from nodes.frameworks.loop.phase import LoopHistory
 from nodes.frameworks.loop.rounding import judge_repeats
-from nodes.frameworks.loop.split_check import SplitCheck, Verdict
+from nodes.frameworks.loop.split_check import BATCH_STATISTICS, SplitCheck, Verdict
 from nodes.frameworks.settings import CheckName
 from nodes.frameworks.state import suspects
 from paramserver.base import pluralize
@@ -276,12 +276,21 @@ class LoopChecks:
             )
         elif verdict.outcome != PASSED and not refuses:
             remedies = [verdict.remedy] if verdict.remedy else []
-            if not context.splitter.is_fixed:
-                remedies.append("if the loss is right, pass microbatches=N to use up to N workers")
+            consequence = ""
+            # Such a model's result depends on the split anyway, so its microbatches follow the workers.
+            normalizes = context.backend.description.uses_batch_statistics
+            if normalizes and BATCH_STATISTICS in verdict.finding and not context.splitter.is_fixed:
+                remedies.append("if it does, pass microbatches=N to split alike on any workers")
+            else:
+                consequence = self._fix_split(has_failed=False)
+                if not context.splitter.is_fixed:
+                    remedies.append(
+                        "if the loss is right, pass microbatches=N to use up to N workers"
+                    )
             if remedies:
                 messages["split"] = (
                     "the run cannot tell whether the loss depends on how the batch is split "
-                    f"({verdict.finding}){self._fix_split(has_failed=False)}: {'; '.join(remedies)}"
+                    f"({verdict.finding}){consequence}: {'; '.join(remedies)}"
                 )
             if not context.splitter.is_fixed:
                 context.note_undecided(f"in the loop at {self._place}, {messages['split']}")

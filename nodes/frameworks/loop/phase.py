@@ -23,6 +23,7 @@ class LoopHistory:
         calls: The most backward passes that a microbatch has had.
         sends_early: True if gradients may be sent during the last backward pass. It becomes False
             once a microbatch has added to a gradient that was already sent.
+        sums_statistics: True until running statistics have failed `Gradients.can_apply`.
         unit: The typical weight of an example. It is a power of two, so that scaling by it is exact.
         visits: How often the loop has been executed as a step's first loop, its second, and so on.
         warned: The kinds of warning that have been logged about the loop.
@@ -32,6 +33,7 @@ class LoopHistory:
 
     calls: int = 0
     sends_early: bool = True
+    sums_statistics: bool = True
     unit: float = 1.0
     visits: list[int] = field(default_factory=list)
     warned: list[str] = field(default_factory=list)

@@ -37,6 +37,8 @@ from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
+BATCH_STATISTICS = "batch statistics"
+"""How a finding names batch normalization that a probe could not turn off."""
 MAX_EXAMPLES = 32
 """The most examples that are compared. A wrong weight shows best in a few."""
 MARGIN = 3.0
@@ -222,7 +224,7 @@ class SplitCheck:
         if any(gradient_difference(whole, other) > allowed / MARGIN for other in others):
             excuse = "random numbers"
         elif whole.has_batch_statistics:
-            excuse = "batch statistics"
+            excuse = BATCH_STATISTICS
         elif error <= MARGIN * allowed and not excuse:
             remedy = "check that each mean over tokens or targets has their number as its weight"
             return Verdict(INCONCLUSIVE, f"{finding}, which is much for rounding", remedy)

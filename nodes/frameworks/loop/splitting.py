@@ -195,11 +195,13 @@ class StepSplitter:
         if group.merged and not self._checked_microbatches:
             first = self._split(counts, group.initial_microbatches)
             safe = max(1, self._roomy_size, *map(len, first))
+        # Pieces exceed the safe size for BatchNorm's sake only if they may be halved afterward.
+        least = self._enough_examples if self._may_shrink else self.min_examples
         cuts = [end for end in itertools.accumulate(counts) if span.start < end < span.stop]
         for start, stop in itertools.pairwise([span.start, *dict.fromkeys(cuts), span.stop]):
             size = stop - start
             needed = min(-(-size // limit), size // self.min_examples)
-            advisable = min(-(-size // safe), size // self._enough_examples)
+            advisable = min(-(-size // safe), size // least)
             pieces += Span(start, stop).split(max(needed, advisable, 1))
         return self._seeded(step, pieces)
 

@@ -141,6 +141,8 @@ class Microbatch:
             avoids batch statistics, as far as it can.
         is_precise: True in a probe for which the framework avoids TF32 and nondeterministic kernels.
         perturbation: If not 0, the seed with which a precise probe gets other rounding errors.
+        following: The number of the step's later microbatches, if their changes to running statistics
+            travel as a sum. If it is None, those changes go into the tree of `Gradients.stop`.
         batch: The index of its batch in `Batch.sizes`.
         fraction: Its share of the examples of its batch, which is one of `Batch.sizes`.
         output: A small tree that the body sets, and that every worker gets in `Batch.outputs`.
@@ -171,6 +173,7 @@ class Microbatch:
     without_noise: bool = False
     is_precise: bool = False
     perturbation: int = 0
+    following: int | None = None
     batch: int = 0
     fraction: float = 1.0
     output: Any = None
@@ -249,11 +252,13 @@ class Gradients(Protocol):
     Attributes:
         sizes: The number of elements of each array, in about the order in which they are finished.
         dtypes: The type of each array's total.
+        statistics: How many of the last arrays are changes to running statistics, and not gradients.
         expects_overflow: True if the script handles gradients that are not finite, as GradScaler does.
     """
 
     sizes: Sequence[int]
     dtypes: Sequence[FloatType]
+    statistics: int
     expects_overflow: bool
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
@@ -283,6 +288,9 @@ class Gradients(Protocol):
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         """Move a finished array to the host, and pass it to `Collective.send` before `stop` returns."""
+
+    def can_apply(self, trees: Sequence[Any]) -> bool:
+        """Return False if the running statistics do not follow from the sum of their changes."""
 
     def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """Give the script the step's gradient. Only the float32 totals still lack the factor ``scale``.

@@ -5,6 +5,7 @@ The part that does not depend on the framework is in `nodes.frameworks.loop`.
 - `run` has `prepare` and `TorchRun`, which the script calls. Start reading there.
 - `backend` gives the run access to the script's models and optimizers.
 - `gradients` turns the microbatches' gradients into the step's, and `buffers` combines their buffers.
+- `statistics` combines the running statistics of normalization layers.
 - `transfers` moves gradients between a device and the host.
 - `buffer_watch` notices the changes to one buffer, and tells a cache from a counter.
 - `loading` loads this worker's microbatches with the settings of the script's ``DataLoader``.

@@ -3,21 +3,18 @@
 Every microbatch starts from the buffers as they were at the start of the step, and all workers then
 learn what each microbatch made of them:
 
-- The running statistics of normalization layers end up as if one process had run the microbatches in
-  order. An exponential average is linear, so that result follows from the separate ones.
 - The changes of an integer scalar, which is a counter, add up.
 - Any other buffer must get the same value from every microbatch, as that of spectral normalization
   does, apart from rounding. Otherwise no combination would be right, and the script is refused.
 
 A buffer that is not persistent is left to each worker if it is a cache, and may be a counter of any
-shape and type; see `buffer_watch`.
+shape and type; see `buffer_watch`. For running statistics, see `statistics`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -27,37 +24,33 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffer_watch import BufferWatch
 from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.statistics import STATISTICS
 from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
-STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-
 
 class Buffers:
-    """Merges the changes that microbatches make to modules' buffers, such as batch statistics.
+    """Merges the changes that microbatches make to modules' buffers, except for running statistics.
 
     Call `begin` before a loop over microbatches, `take_changes` after each microbatch, and `apply`
     after the loop.
+
+    Attributes:
+        norms: The normalization layers.
     """
 
     def __init__(self) -> None:
         self._modules: dict[str, Any] = {}
         self._registered = 0  # the number of their buffers at the last search
-        self._norms: list[Any] = []
-        self._batch_norms: list[Any] = []
+        self.norms: list[Any] = []
         self._others: dict[str, BufferWatch] = {}
         self._watches: dict[tuple[Any, str], BufferWatch] = {}  # the same, by module and name
-        self._training: list[Any] = []
-        self._before: list[Any] = []
         self._warned: set[str] = set()
 
     def find(self, modules: dict[str, Any]) -> None:
         """Watch the buffers that the modules have now, and keep what is known about them."""
-        self._norms = [
-            m for m in modules.values() if internals.is_normalization(m) and m.track_running_stats
-        ]
-        self._batch_norms = [one for one in modules.values() if internals.is_batch_norm(one)]
+        self.norms = [module for module in modules.values() if internals.is_normalization(module)]
         self._modules = modules
         self._watches = {key: watch for key, watch in self._watches.items() if not watch.is_late}
         self._watch_all(is_late=False)
@@ -96,24 +89,8 @@ class Buffers:
                 f"in {where}, the buffer {keys[0]} counts only one worker's examples: {remedy}"
             )
 
-    def _statistics(self, kind: str) -> list[Any]:
-        return [internals.buffers_of(module)[kind] for module in self._training]
-
-    def _gather(self) -> list[Any]:
-        """Return all running means, variances and counts, as three vectors."""
-        kinds = STATISTICS if self._training else ()
-        return [torch.cat([t.reshape(-1) for t in self._statistics(kind)]) for kind in kinds]
-
-    def _scatter(self, vectors: Sequence[Any]) -> None:
-        for kind, vector in zip(STATISTICS, vectors, strict=False):
-            tensors = [tensor.data.view(-1) for tensor in self._statistics(kind)]
-            internals.copy_each(tensors, vector.split([len(tensor) for tensor in tensors]))
-
     def begin(self) -> None:
         """Remember the buffers' values at the start of a loop over microbatches."""
-        lazy = torch.nn.parameter.is_lazy
-        self._training = [module for module in self._norms if not lazy(module.running_mean)]
-        self._before = self._gather()
         if self._count_registered() > self._registered:
             self._watch_all(is_late=True)
         for key in self._changed():
@@ -133,11 +110,6 @@ class Buffers:
         A counter's change is its increment, because the workers need not have the same count: the
         main worker alone may have reset it.
         """
-        statistics = self._gather()
-        self._scatter(self._before)
-        microbatch.normalizes = any(m.training or m.running_mean is None for m in self._batch_norms)
-        if statistics and not microbatch.normalizes:  # the body may have ended with `model.eval()`
-            microbatch.normalizes = not torch.equal(statistics[-1], self._before[-1])
         written = set(self._changed())
         changed = {}
         added = {}
@@ -155,13 +127,11 @@ class Buffers:
         classified = [key for key in observed if self._others[key].is_combined]
         for key in [*classified, *changed, *added]:  # only now, because modules may share a tensor
             self._others[key].undo()
-        return statistics, changed, added
+        return changed, added
 
     def apply(self, trees: Sequence[Any]) -> None:
         """Update the buffers from the results of `take_changes` for all microbatches, in order."""
-        statistics, changes, increments = zip(*trees, strict=True)
-        if self._before:
-            self._scatter(self._combined(statistics))
+        changes, increments = zip(*trees, strict=True)
         self._apply_changes(changes)
         counts: dict[str, Any] = {}
         for added in increments:
@@ -195,29 +165,3 @@ class Buffers:
             if len(values) > 1:
                 self._others[key].note_common_change(values[0])
             self._others[key].assign(values[0])
-
-    def _combined(self, results: Sequence[Sequence[Any]]) -> list[Any]:
-        """Return the statistics of one process that has run the microbatches in order.
-
-        A microbatch that called a layer ``k`` times has turned its statistic ``r`` into
-        ``(1 - momentum) ** k * r + s``. Starting from ``r + d`` adds ``(1 - momentum) ** k * d``.
-        Without a momentum, the statistic is a mean over all calls, which gives other factors.
-        """
-        *before, counts = (vector.cpu() for vector in self._before)
-        on_host = partial(torch.tensor, device="cpu")  # the script may have another default device
-        sizes = on_host([len(tensor) for tensor in self._statistics("running_mean")])
-        momenta = on_host([torch.nan if m.momentum is None else m.momentum for m in self._training])
-        uncounted = [not internals.is_batch_norm(m) for m in self._training]
-        current, seen = before, counts
-        for *after, new_counts in ([vector.cpu() for vector in result] for result in results):
-            calls = new_counts - counts
-            decay = (1 - momenta) ** (calls + on_host(uncounted))  # InstanceNorm does not count
-            total = (seen + calls).clamp(min=1)
-            kept = torch.where(momenta.isnan(), seen / total, decay).repeat_interleave(sizes)
-            added = torch.where(momenta.isnan(), new_counts / total, 1).repeat_interleave(sizes)
-            current = [
-                start + kept * (now - start) + added * (new - start)
-                for start, now, new in zip(before, current, after, strict=True)
-            ]
-            seen = seen + calls
-        return [*current, seen]

@@ -8,6 +8,7 @@ overlaps with the rest of the backward pass, as in DistributedDataParallel (Li e
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from nodes.frameworks.group import Collective, Total
 from nodes.frameworks.loop import Microbatch, SubtreeSum
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers import Buffers
+from nodes.frameworks.torch.statistics import RunningStatistics
 from nodes.frameworks.torch.transfers import SLICE_SIZE, HostTransfers
 from paramserver.errors import UserError
 from paramserver.shard.reducer.messages import FloatType
@@ -54,6 +56,11 @@ class TorchGradients:
         self.dtypes: Sequence[FloatType] = [
             _NARROW_TYPES.get(parameter.dtype, "float32") for parameter in self._parameters
         ]
+        self._running = RunningStatistics(buffers.norms)
+        self.statistics = int(self._running.size > 0)
+        if self.statistics:
+            self.sizes = [*self.sizes, self._running.size]
+            self.dtypes = [*self.dtypes, "float32"]
         self.expects_overflow = expects_overflow
         self._earlier = [parameter.grad for parameter in self._parameters]
         self._versions = [
@@ -73,8 +80,8 @@ class TorchGradients:
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         """Begin to collect the gradient of a microbatch, just before the script computes it."""
         self._microbatch, self._sums = microbatch, sums
-        self._fresh: list[Any] = [None] * len(self.sizes)
-        self._kinds = bytearray(len(self.sizes))
+        self._fresh: list[Any] = [None] * len(self._parameters)
+        self._kinds = bytearray(len(self._parameters))
 
     def backward(self, loss: Any, options: dict[str, Any]) -> None:
         """Add the gradient of a scaled loss to the current microbatch's."""
@@ -156,9 +163,13 @@ class TorchGradients:
             if not self._kinds[index]:
                 sums.add(index, None)
         self._fresh = []
+        term, statistics = self._running.take_changes(microbatch)
+        if self.statistics:
+            sums.add(len(self._parameters), term)
         self._transfers.finish()
-        kinds = bytes(self._kinds) if microbatch.weight else bytes(len(self.sizes))
-        return kinds, self._buffers.take_changes(microbatch)
+        kinds = bytes(self._kinds) if microbatch.weight else bytes(len(self._kinds))
+        # One host sends every microbatch's tree to every worker, so a byte for each tensor is too much.
+        return zlib.compress(kinds), statistics, self._buffers.take_changes(microbatch)
 
     def widen(self, array: Any) -> Any:
         """See `Gradients.widen`."""
@@ -187,10 +198,19 @@ class TorchGradients:
             self._sent[index] = array  # for `apply`
         self._transfers.download(array, partial(collective.send, index))
 
+    def can_apply(self, trees: Sequence[Any]) -> bool:
+        """See `Gradients.can_apply`."""
+        return self._running.can_apply([statistics for _, statistics, _ in trees])
+
     def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """Add the step's gradient to ``.grad`` of each parameter that some microbatch has used."""
-        self._buffers.apply([changes for _, changes in trees])
-        kinds = np.array([np.frombuffer(kinds, np.uint8) for kinds, _ in trees])
+        used, statistics, changes = zip(*trees, strict=True)
+        summed = None
+        if self.statistics and total.arrays[-1] is not None:
+            summed = torch.as_tensor(total.arrays[-1], device="cpu")
+        self._running.apply(summed, statistics)
+        self._buffers.apply(changes)
+        kinds = np.array([np.frombuffer(zlib.decompress(one), np.uint8) for one in used])
         for index in np.flatnonzero(kinds.any(axis=0)).tolist():
             parameter = self._parameters[index]
             array = total.arrays[index] if self.sizes[index] else torch.zeros(0)

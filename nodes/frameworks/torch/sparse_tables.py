@@ -290,6 +290,10 @@ class GradientsWithRows(TorchGradients):
         dense, rows = super().stop(microbatch, sums), self._tables.stop()
         return dense, rows if microbatch.weight else {}
 
+    def can_apply(self, trees: Sequence[Any]) -> bool:
+        """See `TorchGradients.can_apply`."""
+        return super().can_apply([dense for dense, _ in trees])
+
     def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         """See `TorchGradients.apply`."""
         super().apply(total, scale, loss_scale, [dense for dense, _ in trees])

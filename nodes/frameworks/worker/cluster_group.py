@@ -310,11 +310,12 @@ class ClusterGroup:
         note: bytes = b"",
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
+        exact: int = 0,
     ) -> ClusterGroup:
         """See `Group.begin`."""
 
         def begin() -> None:
-            self._collective = self._replica.begin(label, parts, sizes, note, stream, dtypes)
+            self._collective = self._replica.begin(label, parts, sizes, note, stream, dtypes, exact)
 
         self._post(begin, wake=False)
         return self

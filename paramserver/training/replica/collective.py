@@ -91,6 +91,7 @@ class Call(NamedTuple):
     dtypes: tuple[FloatType, ...]
     note: bytes
     role: RoleNote
+    exact: int = 0
 
     def payload(self, spec: ScriptRunSpec, *, is_compressible: bool) -> int:
         """Return about how many bytes the total of the arrays would have on the network."""
@@ -165,7 +166,8 @@ class Collective:
         if previous is not None and previous._plan.generation == plan.generation:
             self._hosts = previous._next_hosts
         self._next_hosts: int = self._hosts
-        self._layout = layout_of(call.sizes, call.dtypes, len(plan.members), self._hosts)
+        apart = call.exact if self._codec else 0
+        self._layout = layout_of(call.sizes, call.dtypes, len(plan.members), self._hosts, apart)
         self._window = TotalWindow(self._layout, buffer)
         self._signature = xxhash.xxh3_64_intdigest(repr(call[1:5]).encode()) >> 1
         self.offered = plan
@@ -262,11 +264,18 @@ class Collective:
         if all(one is None for one, _, _ in pieces):
             return []
         views = [_zeros(dtype)[: b - a] if one is None else one[a:b] for one, a, b in pieces]
-        if self._codec:  # a retry must not use the residual again
+        if self._codec_of(chunk):  # a retry must not use the residual again
             return cache(partial(self._encode, chunk, views))
         if len({view.itemsize for view in views}) > 1:
             return lambda: [bytes_of(widen(view)) for view in views]
         return [bytes_of(view) for view in views]
+
+    def _codec_of(self, chunk: int) -> Codec | None:
+        """Return the codec of a chunk, or None if it travels as it is."""
+        if not chunk:
+            return None
+        array, _, _ = self._layout.pieces[chunk][0]
+        return self._codec if array < len(self._call.sizes) - self._call.exact else None
 
     def _encode(self, chunk: int, views: list[Elements]) -> list[Buffer]:
         assert self._codec is not None and self._residual is not None  # noqa: PT018
@@ -351,7 +360,8 @@ class Collective:
     def _ref(self, chunk: int) -> ChunkRef:
         run = self._session.spec.name
         size = len(self._layout.chunks[chunk])
-        codec = self._codec.name if self._codec and chunk else None
+        lossy = self._codec_of(chunk)
+        codec = lossy.name if lossy else None
         dtype = self._layout.chunk_types[chunk]
         hosts = self._hosts if chunk else 0
         return ChunkRef(
@@ -392,8 +402,9 @@ class Collective:
         label = ""
         body: list[Buffer] = []
         checks_in = bool(chunk) or not window.is_large or window.has_arrays
-        if chunk and self._codec:
-            into = memoryview(bytearray(payload_size(self._codec, len(span))))
+        codec = self._codec_of(chunk)
+        if codec:
+            into = memoryview(bytearray(payload_size(codec, len(span))))
         if not chunk:
             arrays = f"{pluralize(len(call.sizes), 'array')} of {sum(call.sizes):,} numbers"
             if set(call.dtypes) - {"float32"}:
@@ -434,7 +445,7 @@ class Collective:
                     continue
                 if reply.inline or reply.size in (0, len(into)):
                     return self._received(chunk, reply.inline or into[: reply.size])
-                if chunk and not self._codec:
+                if chunk and not codec:
                     raise BadMessage(f"a reducer's total has {reply.size} bytes, not {len(into)}")
                 into = memoryview(bytearray(reply.size))
 
@@ -443,14 +454,15 @@ class Collective:
             _cancel(self._previous._uploads)
             self._previous = None
         window = self._window
-        if self._codec and chunk and total:
+        codec = self._codec_of(chunk)
+        if codec and total:
             room = window.room(chunk)
             values = room if room.dtype == np.float32 else np.empty(room.size, np.float32)
-            decompress(self._codec.name, total, values)
+            decompress(codec.name, total, values)
             self._has_overflowed |= not is_bounded(values)
             if values is not room:
                 round_into(room, values)
-        window.store(chunk, total, is_compressed=self._codec is not None)
+        window.store(chunk, total, is_compressed=codec is not None)
         self._sent.pop(chunk, None)
         if not window.has_arrays:
             self._advance()

@@ -9,7 +9,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from itertools import accumulate, groupby, pairwise
+from itertools import accumulate, groupby, pairwise, product
 from typing import NamedTuple
 
 from paramserver.base import Span
@@ -53,9 +53,12 @@ class ChunkLayout(NamedTuple):
 
 @lru_cache(maxsize=16)
 def layout_of(
-    sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: int, hosts: int
+    sizes: tuple[int, ...], dtypes: tuple[FloatType, ...], workers: int, hosts: int, apart: int = 0
 ) -> ChunkLayout:
-    """Cut arrays of these sizes and types into chunks, for ``workers`` and reducers on ``hosts``."""
+    """Cut arrays of these sizes and types into chunks, for ``workers`` and reducers on ``hosts``.
+
+    The last ``apart`` arrays share no chunk with the others.
+    """
     widths = [STORAGE_TYPES[dtype].itemsize for dtype in dtypes]
     total_bytes = sum(size * width for size, width in zip(sizes, widths, strict=True))
     # Two workers on two hosts send equally many bytes, whichever host adds a chunk.
@@ -64,12 +67,13 @@ def layout_of(
     arrays = [Span(0, 0)] * len(sizes)
     spans: list[Span] = []
     end = 0
-    for dtype in STORAGE_TYPES:
+    cut = len(sizes) - apart
+    for dtype, group in product(STORAGE_TYPES, (range(cut), range(cut, len(sizes)))):
         start = end
-        for index, size in enumerate(sizes):
+        for index in group:
             if dtypes[index] == dtype:
-                arrays[index] = Span(end, end + size)
-                end += size
+                arrays[index] = Span(end, end + sizes[index])
+                end += sizes[index]
         if end > start:
             shares = hosts * (end - start) * STORAGE_TYPES[dtype].itemsize / total_bytes
             spread = min(math.ceil(shares / NEGLIGIBLE_SHARE), hosts)

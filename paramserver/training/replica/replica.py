@@ -581,6 +581,7 @@ class ScriptReplica:
         note: bytes = b"",
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
+        exact: int = 0,
     ) -> Collective:
         """Begin the next collective.
 
@@ -593,6 +594,7 @@ class ScriptReplica:
             stream: If given, the arrays may be compressed, as the settings ask. The error is added
                 to the next collective with this name and these sizes. Otherwise, the sums are exact.
             dtypes: The type of each array's total. By default, all are float32.
+            exact: The number of arrays at the end that are never compressed.
         """
         session, plan, previous = self._session, self._plan, self._current
         if not 0 < parts <= MAX_PARTS:
@@ -607,7 +609,9 @@ class ScriptReplica:
         self._is_admitting = False
         role = self.main_role.check_in(leaving=self._leaving)
         dtypes = dtypes or ["float32" for _ in sizes]
-        call = Call(session.collective, label, parts, tuple(sizes), tuple(dtypes), note, role)
+        call = Call(
+            session.collective, label, parts, tuple(sizes), tuple(dtypes), note, role, exact
+        )
         session.costs.payload += call.payload(self.spec, is_compressible=bool(stream))
         residual = self._residual(stream, call.sizes) if stream else None
         shares = self._shares(parts)

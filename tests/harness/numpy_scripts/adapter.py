@@ -69,6 +69,7 @@ class _NumpyBackend(Backend):
     """The `Backend` of a `Model`. It is its own `Gradients`."""
 
     expects_overflow = False
+    statistics = 0
     dtypes: Sequence[FloatType] = ("float32",)
 
     def __init__(self, model: Model, objects: Sequence[object], microbatches: int | None) -> None:
@@ -110,6 +111,9 @@ class _NumpyBackend(Backend):
 
     def send(self, collective: Collective, index: int, array: Any) -> None:
         collective.send(index, array)
+
+    def can_apply(self, trees: Sequence[Any]) -> bool:
+        return True
 
     def apply(self, total: Total, scale: float, loss_scale: float, trees: Sequence[Any]) -> None:
         self._model.gradient = np.asarray(total.arrays[0]) * np.float32(scale)

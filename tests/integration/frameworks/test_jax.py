@@ -347,3 +347,28 @@ def test_workers_are_made_equal_if_they_differ_by_rounding(error: float, tmp_pat
         assert "differ in Module.w" in str(result.exception())
     else:
         assert result.result() == [1.0, 1.0, 1.0]
+
+
+def test_batch_statistics_travel_as_a_sum(tmp_path: Path) -> None:
+    data = np.arange(50, dtype=np.float32)
+    old = jnp.linspace(0.1, 1, 1000)
+
+    def script(_: str) -> Any:
+        norm = Module(mean=mlp.BatchStat(old))
+        stats = {"norm": {"mean": old, "var": old}}
+        run = prepare(norm, params=jnp.ones(1), batch_stats=stats, microbatches=3)
+        for batch in run.steps([data] * 3):
+            for x in batch:
+                norm.mean.set_raw_value(old + x.mean())
+                new = {"norm": {"mean": old + x.mean(), "var": old}}
+                run.accumulate(0.0, jnp.ones(1), aux=(new, x.mean()), weight=len(x))
+            run.state.batch_stats = run.aux[0]
+        return norm.mean.get_raw_value(), run.state.batch_stats["norm"]
+
+    threads = Threads(tmp_path, b=("step", 1))
+    for outcome in threads.run(script).values():
+        variable, stats = outcome.result()
+        np.testing.assert_allclose([variable, stats["mean"]], [old + data.mean()] * 2, rtol=1e-6)
+        np.testing.assert_array_equal(stats["var"], old)
+    steps = [one.total for one in threads.collectives.values() if one.total and one.total.arrays]
+    assert max(map(len, steps[-1].parts)) < 400

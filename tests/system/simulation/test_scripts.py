@@ -147,6 +147,18 @@ def test_shares_follow_lasting_differences_of_speed(
     assert [last["peer-2"], last["peer-1"]] == shares
 
 
+def test_survivors_of_a_loss_compute_one_part_each() -> None:
+    parts: dict[int, list[int]] = {}
+
+    async def crash(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+        parts[len(replica.members)] = [*replica.merged]
+        if step == 2 and replica.is_main and not run.faults:
+            run.crash(replica.members[-1].name)
+
+    train(crash, workers=4, steps=8, hosts=tuple("abcde"), microbatches=None)
+    assert parts[3] == [1, 1, 1]
+
+
 def test_disabled_worker_stays_a_replica_without_microbatches() -> None:
     last: dict[str, int] = {}
 

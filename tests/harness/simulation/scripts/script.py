@@ -427,10 +427,16 @@ class Script:
         state = self._state
         parts = self._group.microbatches
         overflows = state.step % 3 == 1
+        statistics = np.arange(1000, 1090, dtype=np.float32)
         dtype: FloatType = "bfloat16" if self._scenario.mixes_types else "float32"
         self._run.triggers.before_collective(self._worker, state.step)
         collective = self._group.begin(
-            f"compressed step {state.step}", parts, (800,), stream="ones", dtypes=(dtype,)
+            f"compressed step {state.step}",
+            parts,
+            (800, 90),
+            stream="ones",
+            dtypes=(dtype, "float32"),
+            exact=1,
         )
         while not isinstance(total := collective.next(), Total):
             self._compute(len(total) / 2)
@@ -438,8 +444,11 @@ class Script:
             values *= len(total) * (1e6 if overflows else 1)
             values[0] = np.inf if overflows and total.start == 0 else values[0]
             collective.send(0, rounded(values, dtype))
+            collective.send(1, statistics * len(total))
             collective.finish([b""] * len(total), 0)
-        (summed,) = total.arrays
+        summed, exact = total.arrays
+        if exact is None or not np.array_equal(exact, statistics * parts):
+            self._fail(f"an exact array was compressed in step {state.step}")
         assert summed is not None
         summed = widen(summed)
         error = np.abs(summed / parts - 1).max()

@@ -152,10 +152,10 @@ def test_checkpoint_of_a_custom_task_is_not_called_corrupt() -> None:
 
 def test_microbatch_count_is_kept_when_resuming_with_more_workers() -> None:
     layers = [{"units": 8}, {"type": "batch_norm"}, {"units": 10}]
-    plan = plan_of(small(model={"layers": layers}, train__batch_size=10))
+    plan = plan_of(small(model={"layers": layers}, train__batch_size=96))
     before = plan.spec(workers=2, min_workers=2, min_shards=1)
     checkpoint = unwritten(before)
-    resume: Any = SimpleNamespace(checkpoint=checkpoint, batch_size=10, overrides=())
+    resume: Any = SimpleNamespace(checkpoint=checkpoint, batch_size=96, overrides=())
     after = replace(plan, resume=resume).spec(workers=6, min_workers=6, min_shards=1)
     assert (after.table.microbatches, after.min_workers) == (2, 6)
 

@@ -10,6 +10,7 @@ from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.worker.compute import ModelCompute
 from nodes.builtin.worker.learner import Learner
 from paramserver.errors import ConfigurationError
+from paramserver_kernels.errors import DeviceOutOfMemory
 from paramserver_kernels.factory import open_engine
 from tests.harness.cluster import plan_of, recipe_of
 
@@ -78,3 +79,23 @@ def test_batch_norm_gets_no_single_example_of_a_short_minibatch(
     for rows in (10, 5):
         compute.gradient(weights, 0, 0, rows, np.empty_like(weights))
     assert sizes == [2, 3, 2, 3, 2, 3]
+
+
+def test_microbatch_that_outgrows_the_device_takes_several_passes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    task = task_of(None)
+    weights = task.model.initial_weights(0)
+    whole = np.empty_like(weights)
+    split = np.empty_like(weights)
+    compute_of(task).gradient(weights, 0, 0, 1200, whole)
+    allocate = Learner._allocate
+
+    def allocate_little(learner: Learner, rows: int) -> None:
+        if rows > 1024:
+            raise DeviceOutOfMemory("full")
+        allocate(learner, rows)
+
+    monkeypatch.setattr(Learner, "_allocate", allocate_little)
+    compute_of(task, splits_to_fit=True).gradient(weights, 0, 0, 1200, split)
+    np.testing.assert_allclose(split, whole, atol=1e-3)

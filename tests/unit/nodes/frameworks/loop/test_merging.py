@@ -36,3 +36,22 @@ def test_each_example_counts_once(initial: int, batches: list[int], expected: li
                 run.backward(float(x.mean()), x.mean(axis=0))
     assert batch.outputs == expected
     assert model.gradient == pytest.approx(examples.mean(axis=0))
+
+
+@pytest.mark.parametrize(("use", "expected"), [(0.01, [16]), (0.6, [4] * 4)])
+def test_survivor_computes_larger_pieces_only_if_it_has_room(
+    use: float, expected: list[int]
+) -> None:
+    group = LocalGroup()
+    group.initial_microbatches = 4
+    group.merged = [1]
+    with (
+        new_script(group),
+        mock.patch("nodes.frameworks.loop.Backend.memory_use", return_value=use),
+    ):
+        run = NumpyRun(Model(1))
+        for batch in run.steps([np.ones((16, 1), np.float32)] * 4):
+            for x in batch:
+                run.output(len(x))
+                run.backward(float(x.mean()), x.mean(axis=0))
+    assert batch.outputs == expected

@@ -89,6 +89,7 @@ class Worker(LocalGroup):
         note: bytes = b"",
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
+        exact: int = 0,
     ) -> Worker:
         self.label, self.note, self.number = label, note, self.number + 1
         self.arrays, self.parts = [np.zeros(size, np.float32) for size in sizes], list[bytes]()
