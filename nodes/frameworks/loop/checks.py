@@ -83,7 +83,8 @@ class LoopChecks:
         """
         context = self._context
         script = self._script
-        if script.is_local and script.settings is None and not self._is_split():
+        is_plain = script.is_local and script.settings is None and script.group.microbatches == 1
+        if is_plain and not self._is_split():
             return  # and no worker can join
         visits = self._count_visit()
         # DiLoCo's workers must not wait for each other within a round.

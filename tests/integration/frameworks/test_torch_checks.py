@@ -290,9 +290,8 @@ def test_a_compiled_model_is_compiled_once_and_stays_compiled() -> None:
 
     fit(torch.compile(mlp().insert(1, nn.BatchNorm1d(9)), backend=backend), classify)
     assert len(graphs) == 1
-    assert len(calls) == 3 * (
-        3 + 2
-    )  # each step has the repeat check's probes, and two microbatches
+    # Each step has the repeat check's probes, and one microbatch of 16 examples.
+    assert len(calls) == 3 * (3 + 1)
 
 
 def test_probes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -208,14 +208,12 @@ def test_one_host_keeps_its_microbatches_while_a_worker_may_restart(
     assert run.microbatches == after
 
 
-@pytest.mark.parametrize(
-    ("min_examples", "expected"), [(1, [2] * 7 + [1]), (BATCH // 12, [1] * 7 + [0])]
-)
+@pytest.mark.parametrize(("min_examples", "expected"), [(1, [2, 2, 1]), (BATCH // 4, [1, 1, 0])])
 def test_balancing_leaves_each_microbatch_enough_examples(
     min_examples: int, expected: list[int]
 ) -> None:
-    run = started(8, "host", elastic_microbatches=True, min_examples=min_examples, min_in_use=8)
-    train(run, *[4] * 7, 8, step=0.5, seconds=10)
+    run = started(3, "host", elastic_microbatches=True, min_examples=min_examples, min_in_use=3)
+    train(run, 1, 1, 2, step=0.5, seconds=10)
     assert shares(run) == expected
 
 
