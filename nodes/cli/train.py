@@ -380,6 +380,8 @@ def _print_result(result: Result) -> None:
         print(f"{result.status} {when} {pluralize(result.steps, 'step')}{loss}")
         workers = count_contributors(result)
         where = f" on {pluralize(workers, 'worker')}" if workers else ""
+        if workers and result.spares:
+            where += f" + {pluralize(len(result.spares), 'spare')}"
         device = f" ({result.device})" if result.device is not None else ""
         print(
             f"{result.seconds:.1f} s of training, "

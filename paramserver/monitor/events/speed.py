@@ -15,10 +15,11 @@ MAX_SPARES = 2
 
 
 def count_contributors(result: Result) -> int:
-    """Return the number of workers that have computed gradients in a run's last attempt."""
+    """Count the workers that have computed gradients in a run's last attempt, except its spares."""
     if result.time_breakdown is None:
         return 0
-    return sum(time["compute"] > 0 for time in result.time_breakdown["workers"].values())
+    times = result.time_breakdown["workers"]
+    return sum(times[name]["compute"] > 0 for name in times if name not in result.spares)
 
 
 def summarize_speed(result: Result) -> list[str]:

@@ -27,12 +27,10 @@ from paramserver.monitor.status.text import summarize
 
 METHODS = ("GET", "HEAD")
 PROBES = ("/livez", "/readyz")
+SCRIPTS = ("page", "rows", "run", "health", "cluster", "curves", "speed", "time", "dom", "text")
 STATIC_FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
-    **{
-        f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8")
-        for name in ("page", "rows", "run", "health", "cluster", "curves", "time", "dom", "text")
-    },
+    **{f"/static/{name}.js": (f"{name}.js", "text/javascript; charset=utf-8") for name in SCRIPTS},
     "/static/page.css": ("page.css", "text/css; charset=utf-8"),
     "/static/icon.svg": ("icon.svg", "image/svg+xml; charset=utf-8"),
 }

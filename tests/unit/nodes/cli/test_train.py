@@ -30,6 +30,11 @@ def test_summary_omits_missing_values(capsys: pytest.CaptureFixture[str]) -> Non
         "62.0 s of training, 70 examples/s on 2 workers (numpy)\n"
         "the workers' time: 30 % compute, 62 % network, 8 % waiting\n"
     )
+    result.spares = {"b": "it is slow"}
+    _print_result(result)
+    assert capsys.readouterr().out.endswith(
+        "1 worker + 1 spare (numpy)\nset aside: b (it is slow)\n"
+    )
 
 
 def test_model_from_an_earlier_attempt_is_labeled(
