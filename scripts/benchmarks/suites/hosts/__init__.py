@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from statistics import median
@@ -119,7 +119,10 @@ class Comparisons:
                 return await run.measure(BALANCING)
 
         if self._selects(name):
-            runs = {"ours": survivors, "7 hosts": partial(self._started_on, setup, 7)}
+            runs: dict[str, Callable[[], Awaitable[StepCosts]]] = {
+                "ours": survivors,
+                "7 hosts": partial(self._started_on, setup, 7),
+            }
             costs = await alternate(self.reporter, runs, self._rounds)
             self._add(name, costs["ours"], costs["7 hosts"], "7 hosts")
 
