@@ -14,8 +14,10 @@ from paramserver.training.blobs.messages import Batch, BlobDigest
 MAX_MISSING = 10_000
 SETUP_ATTEMPT = 0
 """The attempt in the `Term` of a worker that has run the main worker's set-up before ``prepare``."""
-Stage = Literal["running", "ended", "exited"]
-"""How far a main worker is: its script is running, that has ended, or its process has exited too."""
+Stage = Literal["running", "paused", "ended", "exited"]
+"""How far a main worker is: its script is running, has paused to give up the role with all files
+flushed, or has ended, or its process has exited too.
+"""
 
 
 class Term(NamedTuple):

@@ -153,8 +153,10 @@ class ProjectService:
         if await self._is_pending():
             return Response(FileList(0, [], pending=True))
         if self._succeeds(term):
-            self.interrupted.update(map(self._snapshot.manifest.label, self._awaited))
-            if self._term and self._term.attempt != SETUP_ATTEMPT and self._stage != "exited":
+            if self._stage != "paused":
+                self.interrupted.update(map(self._snapshot.manifest.label, self._awaited))
+            is_lost = self._stage not in ("paused", "exited")
+            if self._term and self._term.attempt != SETUP_ATTEMPT and is_lost:
                 echo(
                     f"{term.worker} continues with the files that were returned so far: what "
                     f"{self._term.worker} had open, or wrote in its last seconds, is lost"

@@ -22,6 +22,7 @@ from typing import NoReturn, TypeVar
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Cursor, Joining, Place, SaveState
 from nodes.frameworks.messages import SETUP
+from nodes.frameworks.project.messages import Stage
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.joining import ClusterJoining
 from nodes.frameworks.worker.open_files import flush_open_files
@@ -221,7 +222,9 @@ class ClusterGroup:
                 obstacle = flush_open_files(in_place=in_place)
             obstacle = obstacle or self.code.describe_edit()
             if was_main:
-                self.return_files()
+                worker.project.capture()
+                stage: Stage = "paused" if obstacle is None else "running"
+                self._call(partial(worker.project.upload, stage))
                 self._call(worker.send_output)
         self._call(partial(self._replica.switch, obstacle))
         if self.is_main != was_main:  # the driver must know before a new script claims the role

@@ -235,12 +235,12 @@ class WorkerProject:
     async def upload(self, stage: Stage = "running") -> None:
         """Send the files that `capture` has copied to the driver, and wait until it has them.
 
-        Any ``stage`` but "running" means that the script has ended, so `close` is called first.
+        If ``stage`` says that the script has ended, `close` is called first.
 
         Raises:
             ParamserverError: The upload failed. `TryAgain` means that there is a new main worker.
         """
-        if stage != "running":
+        if stage in ("ended", "exited"):
             await self.close()
         if self._outputs is not None:
             try:

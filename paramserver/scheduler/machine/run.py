@@ -219,6 +219,11 @@ class Run(ABC):
         self.reschedule()
 
     @property
+    def main_worker(self) -> str | None:
+        """The name of a script's main worker, if that runs code which the other workers skip."""
+        return None
+
+    @property
     def required_workers(self) -> frozenset[str]:
         """The names of the workers that cannot be set aside at present."""
         return frozenset()

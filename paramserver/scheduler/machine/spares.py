@@ -9,13 +9,18 @@ from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.machine.safeguard import lone_hosts
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.spares.choice import SpareLimits
-from paramserver.scheduler.spares.model import StepModel, WorkerCost
+from paramserver.scheduler.spares.model import StepModel, WorkerCost, spread_main_work
 
 
 def spare_limits(run: Run) -> SpareLimits:
     """Return what the run must keep in use."""
     least = run.spec.min_in_use
-    return SpareLimits(workers=least, hosts=min(least, 2), lone_hosts=lone_hosts(run))
+    return SpareLimits(
+        workers=least,
+        hosts=min(least, 2),
+        lone_hosts=lone_hosts(run),
+        required=run.required_workers,
+    )
 
 
 def step_model(run: Run) -> StepModel | None:
@@ -37,6 +42,8 @@ def assumed_model(run: Run) -> StepModel:
     for name, (host, speed) in costs.items():
         if not speed.example or not speed.warm:
             costs[name] = WorkerCost(host, speed._replace(example=typical.example))
+    if run.main_worker is not None and run.main_worker in costs:
+        costs = spread_main_work(costs, run.main_worker)
     examples = max(run.stride, 1)
     payload = max(speed.payload for speed in speeds)
     count = run.microbatches

@@ -167,3 +167,20 @@ def _averaged(old: float, new: float) -> float:
 def _leveled(values: list[float]) -> list[float]:
     usual = median(values or [0.0])
     return [usual if usual / NOISE <= value <= usual * NOISE else value for value in values]
+
+
+def spread_main_work(workers: Mapping[str, WorkerCost], main: str) -> dict[str, WorkerCost]:
+    """Return the costs that a script's workers would have with the role of the worker ``main``.
+
+    Code under ``is_main`` moves with the role, so setting its worker aside does not save that time. The
+    run cannot time that code itself. It assumes that no worker would be faster at the main worker's own
+    work than it is at computing gradients.
+    """
+    own = workers[main].speed
+    costs = {}
+    for name, (host, speed) in workers.items():
+        ratio = min(speed.example / max(own.example, MIN_EXAMPLE_SECONDS), 1.0)
+        fixed = max(speed.fixed, ratio * own.fixed)
+        periodic = max(speed.periodic, ratio * own.periodic)
+        costs[name] = WorkerCost(host, speed._replace(fixed=fixed, periodic=periodic))
+    return costs

@@ -190,6 +190,9 @@ def simulate_scenario(
                 observers.enter_context(ledger.installed())
         if isinstance(scenario, ScriptScenario):
             observers.enter_context(simulated_system(loop, Path(directory)))
+            if scenario.spares:  # which the policy would recall
+                policy = "paramserver.scheduler.machine.script.review.review_spares"
+                observers.enter_context(mock.patch(policy))
         if isinstance(scenario, Scenario) and scenario.switches:
             min_hosts = 2 if scenario.keeps_a_replica and scenario.faults else 1
             observers.enter_context(chosen_spares(random_spares(seed, min_hosts, events)))

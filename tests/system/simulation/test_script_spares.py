@@ -105,7 +105,9 @@ def test_spare_returns() -> None:
     ids=str,
 )
 def test_main_role_moves_before_its_worker_leaves(script: dict[str, Any]) -> None:
-    history = train(spares=((1, (MAIN,)),), in_place=False, **script)
+    with mock.patch("nodes.frameworks.project.service.echo") as warn_of_lost_files:
+        history = train(spares=((1, (MAIN,)),), in_place=False, **script)
+    warn_of_lost_files.assert_not_called()
     assert history.main[LAST] != history.main[0]
     assert history.members[LAST] == 1
     assert history.run.events["set-ups"] == (2 if script else 0)

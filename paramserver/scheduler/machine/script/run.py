@@ -75,6 +75,15 @@ class ScriptRun(Run):
         return bool(group.joiners or group.newcomers) or in_use != set(group.starts)
 
     @property
+    def main_worker(self) -> str | None:
+        """See `Run.main_worker`."""
+        plan = self.replicas.plan
+        if plan is None or plan.main is None:
+            return None
+        progress = self.replicas.progress.get(plan.main)
+        return plan.main.name if progress is not None and progress.has_main_code else None
+
+    @property
     def required_workers(self) -> frozenset[str]:
         """See `Run.required_workers`."""
         required = self.replicas.required_until
