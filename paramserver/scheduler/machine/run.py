@@ -220,8 +220,13 @@ class Run(ABC):
 
     @property
     def main_worker(self) -> str | None:
-        """The name of a script's main worker, if that runs code which the other workers skip."""
+        """The name of a script's main worker, if there is one."""
         return None
+
+    @property
+    def has_main_code(self) -> bool:
+        """True if that worker runs code which the other workers skip."""
+        return False
 
     @property
     def required_workers(self) -> frozenset[str]:

@@ -20,6 +20,7 @@ def spare_limits(run: Run) -> SpareLimits:
         hosts=min(least, 2),
         lone_hosts=lone_hosts(run),
         required=run.required_workers,
+        preferred=run.main_worker,
     )
 
 
@@ -42,7 +43,7 @@ def assumed_model(run: Run) -> StepModel:
     for name, (host, speed) in costs.items():
         if not speed.example or not speed.warm:
             costs[name] = WorkerCost(host, speed._replace(example=typical.example))
-    if run.main_worker is not None and run.main_worker in costs:
+    if run.has_main_code and run.main_worker is not None and run.main_worker in costs:
         costs = spread_main_work(costs, run.main_worker)
     examples = max(run.stride, 1)
     payload = max(speed.payload for speed in speeds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from heapq import nlargest
 from operator import itemgetter
 
@@ -29,12 +29,14 @@ class SpareLimits:
         hosts: The least number of hosts.
         lone_hosts: The hosts that may be the only one in use although the run has others.
         required: The names of the workers that cannot be set aside.
+        preferred: A worker that is costly to set aside, and so stays unless that loses `MIN_GAIN`.
     """
 
     workers: int = 1
     hosts: int = 1
     lone_hosts: frozenset[str] = frozenset()
     required: frozenset[str] = frozenset()
+    preferred: str | None = None
 
     def allow(self, model: StepModel, names: Names) -> bool:
         """Return True if a run may use only ``names``. It may always use all the workers it has."""
@@ -81,6 +83,23 @@ def best_subset(
         limits: What the run must keep in use.
         seconds: Estimates the step of a subset.
     """
+    best = _search(model, pool, in_use, limits, seconds)
+    if limits.preferred is None or limits.preferred not in in_use - best:
+        return best
+    limits = replace(limits, required=limits.required | {limits.preferred})
+    kept = _search(model, pool, in_use, limits, seconds)
+    pays = seconds(in_use) >= needed_gain(model, in_use, kept) * seconds(kept)
+    return kept if pays and seconds(kept) < MIN_GAIN * seconds(best) else best
+
+
+def _search(
+    model: StepModel,
+    pool: Names,
+    in_use: Names,
+    limits: SpareLimits,
+    seconds: Callable[[Names], float],
+) -> Names:
+    """Return the `best_subset`, without regard to `SpareLimits.preferred`."""
     rankings = _rankings(model, pool, in_use)
     required = limits.required & pool
     found: dict[int, dict[Names, float]] = {2: {}, 1: {}, 0: {}}

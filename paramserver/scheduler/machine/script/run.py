@@ -80,8 +80,12 @@ class ScriptRun(Run):
         plan = self.replicas.plan
         if plan is None or plan.main is None:
             return None
-        progress = self.replicas.progress.get(plan.main)
-        return plan.main.name if progress is not None and progress.has_main_code else None
+        return plan.main.name
+
+    @property
+    def has_main_code(self) -> bool:
+        """See `Run.has_main_code`."""
+        return any(progress.has_main_code for progress in self.replicas.progress.values())
 
     @property
     def required_workers(self) -> frozenset[str]:
