@@ -49,16 +49,21 @@ def review_safeguard(run: Run, now: float) -> None:
     host = _current_lone_host(run)
     if host is not None:
         may_train_alone(run, host, now)
-        risk = describe_risk(run)
-        if safeguard.place is not None and risk is not None and risk != safeguard.announced:
-            safeguard.announced = risk
-            run.journal.record_hint(risk, now)
-            run.revision += 1
-    elif (
+    elif safeguard.lone is not None and (
         now > safeguard.needed_at + LINGER_SECONDS
         and run.statistics.steps > safeguard.needed_step + LINGER_STEPS
     ):
         safeguard.begin(None)
+    risk = describe_risk(run)
+    if risk is None or risk == safeguard.announced:
+        return
+    if host is None:  # a lone worker, whose crash any checkpoint survives
+        run.checkpoints.request()
+    elif safeguard.place is None:
+        return
+    safeguard.announced = risk
+    run.journal.record_hint(risk, now)
+    run.revision += 1
 
 
 def record_safeguard(run: Run, answer: SetSafeguard, now: float) -> None:
@@ -82,9 +87,18 @@ def record_safeguard(run: Run, answer: SetSafeguard, now: float) -> None:
 
 
 def describe_risk(run: Run) -> str | None:
-    """Return what the loss of the run's lone host would cost, or None if there is no such host."""
+    """Return what a single crash would cost because the run has spares, or None if nothing."""
     safeguard = run.safeguard
-    if run.finished or safeguard.lone is None or safeguard.lone.host != _current_lone_host(run):
+    workers = run.workers
+    if run.finished or not workers.spares:
+        return None
+    has_lone_worker = len(workers.in_use) == 1 < workers.enabled_count and len(_hosts(run)) == 1
+    if has_lone_worker and not isinstance(run.spec, TableRunSpec):  # no shard has a script's state
+        return (
+            f"only {workers.in_use[0].id.name} trains, so its crash would now repeat the steps since "
+            "the last checkpoint; --set cluster.min_in_use=2 keeps a second worker in use"
+        )
+    if safeguard.lone is None or safeguard.lone.host != _current_lone_host(run):
         return None
     return (
         f"only {_name(run, safeguard.lone.host)} trains, so a crash there would now repeat the steps "

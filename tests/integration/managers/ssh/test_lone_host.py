@@ -20,9 +20,9 @@ PROGRAMS = {
 }
 SCRIPT = f"""{MODELS["numpy"]}
 import os, time
-for step in run.steps(1500):
+for step in run.steps(800):
     train(step)
-    time.sleep(0.3 if os.path.exists(os.getenv("HOLD_FILE", "")) else 0.01)
+    time.sleep(0.3 if os.path.exists(os.getenv("HOLD_FILE", "")) else 0.02)
 """
 
 

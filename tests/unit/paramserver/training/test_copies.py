@@ -13,15 +13,17 @@ import pytest
 
 from paramserver.checkpoint import RunLog, load_latest, open_log
 from paramserver.cluster import MemberInfo
+from paramserver.config import ScriptRunSpec
 from paramserver.scheduler.machine import safeguard
-from paramserver.scheduler.machine.handlers import dispatch_shared
+from paramserver.scheduler.machine.handlers import add_worker, dispatch_shared
 from paramserver.scheduler.machine.report import build_directive
+from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import CheckpointDone, SetSafeguard
 from paramserver.training import CopyStore, DriverSite, Plan
 from paramserver.training.copies import keeper, sender
 from tests.harness.checkpoints import SPEC, prepare
-from tests.harness.runs import A, B, start_run
+from tests.harness.runs import A, B, report, start_run
 
 
 @pytest.fixture(autouse=True)
@@ -163,3 +165,14 @@ def test_a_late_answer_about_another_host_permits_nothing(tmp_path: Path) -> Non
     safeguard.may_train_alone(run, "a", 0.0)
     dispatch_shared(run, answer, 0.0)
     assert not safeguard.may_train_alone(run, "a", 0.0)
+
+
+def test_a_script_with_one_worker_in_use_says_so_once_and_takes_a_checkpoint() -> None:
+    run = ScriptRun(ScriptRunSpec(name="run"), 0.0)
+    for peer in (A, B):
+        add_worker(run, peer, report(peer), 0.0)
+    run.workers.spares = {"b": "slow"}
+    for now in (1.0, 1000.0):
+        safeguard.review_safeguard(run, now)
+    assert sum("only a trains" in one["message"] for one in run.journal.notices) == 1
+    assert run.checkpoints.requested == 1
