@@ -363,11 +363,14 @@ def _inherited_keys(settings: RunSettings) -> dict[str, object]:
     """Return the configuration values that a run passes on to every peer that it starts."""
     cluster, device = settings.cluster, settings.device
     timeouts = ("timeout", "session_timeout", "failure_timeout", "recovery_timeout")
-    shared = ("name", *timeouts, "replicas", "shard_memory")
+    shared = ("name", *timeouts, "shard_memory")
+    # A leader keeps every replica that it was told to keep, also on a spare host.
+    replicas = non_default_keys("cluster", cluster).get("cluster.replicas")
     is_private = settings.status.require_token or settings.launch.on == "ssh"
     return {
         **{f"cluster.{key}": getattr(cluster, key) for key in shared},
         **{f"device.{key}": getattr(device, key) for key in ("memory", "target_cpu", "tune")},
+        "cluster.replicas": replicas,
         "cluster.host": loopback_host(cluster) if settings.launch.on == "local" else None,
         "status.require_token": is_private or None,
     }

@@ -12,9 +12,9 @@ import pytest
 from paramserver.scheduler.machine.table.run import TableRun
 from tests.harness.simulation.bursts import checked_bursts
 from tests.harness.simulation.invariants import check_final_state
+from tests.harness.simulation.lab import BOTH, ETHERNET, RUN, TABLE, Lab, simulate
 from tests.harness.simulation.spares import chosen_spares
 from tests.harness.simulation.training import SimulatedRun
-from tests.system.simulation.test_placement_groups import BOTH, ETHERNET, RUN, TABLE, Lab, simulate
 
 BSP_TABLE = TABLE.model_copy(update={"size": 2048, "consistency": "bsp", "microbatches": 3})
 SPEC = RUN.model_copy(update={"table": BSP_TABLE, "epochs": 9, "validation_examples": 16})
