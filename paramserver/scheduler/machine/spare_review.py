@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from paramserver.config import Phase
 from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.machine.explanation import review_explanation
 from paramserver.scheduler.machine.run import Run
@@ -22,11 +21,8 @@ from paramserver.scheduler.spares.reasons import (
     spare_reason,
 )
 
-MAX_SWITCH_SECONDS = 20.0
-MAX_TRIAL_SWITCH_SECONDS = 600.0
-"""Steps are measured even while `Run.is_switching` once that has lasted so long, because a slow host
-may be the reason. A trial waits longer, since it would otherwise measure the wrong workers.
-"""
+MAX_SWITCH_SECONDS = 600.0
+"""A trial whose switch has not taken effect after this long ends without a verdict."""
 ADVICE_INTERVAL = 15.0
 ADVICE_STREAK = 4
 """Advice is given once this many searches in a row, `ADVICE_INTERVAL` apart, have found some."""
@@ -118,14 +114,13 @@ def _use(run: Run, model: StepModel, names: Names, why: str, now: float) -> None
         for name in sorted(model.workers.keys() - names)
     }
     run.journal.record_spares(len(spares), f"{describe_change(old, spares)}: {why}", now)
-    run.spare_review.steady_at = now
     run.explanation = None
     run.explanation_due = 0.0
     run.set_spares(spares, now)
 
 
 def _take_sample(run: Run, now: float) -> bool:
-    """Time the run's steps while they are typical; return True if there is a new sample."""
+    """Time the run's steps; return True if there is a new sample."""
     review = run.spare_review
     policy = review.policy
     statistics = run.statistics
@@ -133,13 +128,12 @@ def _take_sample(run: Run, now: float) -> bool:
     if run.batch_size != review.batch_size:
         review.batch_size = run.batch_size
         policy.forget(statistics.steps)
-    is_switching = run.is_switching or len(workers) < len(_in_use(run))
-    if not is_switching or run.phase is Phase.INITIALIZE:
-        review.steady_at = now
-    patience = MAX_SWITCH_SECONDS if policy.trial is None else MAX_TRIAL_SWITCH_SECONDS
-    if not workers or (is_switching and now - review.steady_at < patience):
-        policy.interrupt(statistics.steps)
+    if not workers:
         return False
+    if run.is_switching or len(workers) < len(_in_use(run)):
+        policy.timer.disturbed_at = run.seconds(now)
+        if policy.trial is not None and run.seconds(now) > policy.trial.began + MAX_SWITCH_SECONDS:
+            policy.trial = None
     speeds = [worker.speed or Speed() for worker in workers]
     return policy.timer.record(
         statistics.steps,

@@ -86,6 +86,7 @@ from paramserver.scheduler.serving.links import reply_to_link_report
 from paramserver.scheduler.serving.long_poll import LongPolls, Reply
 from paramserver.scheduler.serving.placement import is_moving
 from paramserver.scheduler.serving.probes import ShardProbes, responds
+from paramserver.scheduler.spares.timing import SAMPLE_SECONDS
 from paramserver.scheduler.state.journal import MAX_EVENTS
 
 log = logging.getLogger(__name__)
@@ -327,7 +328,8 @@ class SchedulerService:
                     is_stalled = self.run.has_stalled_worker and not self.run.finished
                     if is_stalled and (probing is None or probing.done()):
                         probing = group.create_task(self._evict_stalled())
-                    await asyncio.sleep(self._tick_interval)
+                    # Ticks also time the steps, which a long timeout must not delay.
+                    await asyncio.sleep(min(self._tick_interval, SAMPLE_SECONDS / 2))
         finally:
             for unwatch in self._watched.values():  # a connection outlives the runs it serves
                 unwatch()

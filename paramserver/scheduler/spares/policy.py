@@ -28,8 +28,13 @@ from paramserver.scheduler.spares.timing import StepTimer
 QUIET_SECONDS = 10.0
 """No trial begins in the first or in the last this many seconds of training."""
 MIN_PATIENCE = 3.0
-MAX_PATIENCE = 12.0
+MAX_PATIENCE = 10.0
 """A proposal must hold for a tenth of the time since the last switch, within these bounds."""
+MAX_POSSIBLE_PATIENCE = 30.0
+"""If only the optimistic estimate favors it, it must hold for half of that time, up to this bound.
+Steps that have become slower for no known reason then wait for the next measurement of the links.
+"""
+MIN_SEARCH_SECONDS = 2.0
 SEARCH_SECONDS_PER_WORKER = 0.05
 """The pause between two searches grows with the run, as their CPU time does."""
 MIN_POSSIBLE_GAIN = 1.15
@@ -98,7 +103,7 @@ class SparePolicy:
         timer: Measures the steps of the workers in use.
         timed: Earlier measurements, the newest first.
         costs: The `StepModel.costs_of` each spare when it was set aside.
-        proposal: The switch that the estimates have favored ever since `proposed_at`.
+        proposal: The switch that the estimates favor. There has been one ever since `proposed_at`.
         decided: The switch that the run has yet to make.
         trial: The trial that is under way.
         started_at: The time of the first review.
@@ -163,13 +168,15 @@ class SparePolicy:
             self.switched_at = now
             self.retried_at = now
         seconds = self.timer.seconds
-        if seconds is None:
-            return None
-        if self.trial is not None:
+        if self.trial is not None and seconds is not None:
             self.decided = self._judge(self.trial, situation, seconds, now)
         if self.decided is not None and not self._still_holds(self.decided, situation):
             self.decided = None
-        if self.trial is None and self.decided is None:
+        # While harmful workers are still leaving, a further one need not wait for the verdict.
+        is_free = self.trial is None or (
+            seconds is None and situation.in_use < {*self.trial.previous}
+        )
+        if is_free and self.decided is None:
             self.decided = self._decide(situation, now)
         return self.decided
 
@@ -209,13 +216,16 @@ class SparePolicy:
     def _decide(self, situation: Situation, now: float) -> Switch | None:
         """Return a retry that is due, or the proposal if it has held for long enough."""
         assert self.started_at is not None
-        if now >= self.retry_at and self.proposal is None:
+        if now >= self.retry_at and self.proposal is None and self.timer.seconds is not None:
             return self._retry(situation, now)
         self._update_proposal(situation, now)
         patience = min(max((now - self.switched_at) / 10, MIN_PATIENCE), MAX_PATIENCE)
+        if self.proposal is not None and self.proposal.motive == "possible":
+            patience = min(max((now - self.switched_at) / 2, MIN_PATIENCE), MAX_POSSIBLE_PATIENCE)
         if now < max(self.proposed_at + patience, self.started_at + QUIET_SECONDS):
             return None
-        return self.proposal
+        # A link's measurement may have arrived since the last search.
+        return self.proposal and self._search(situation, self._estimates(situation), now)
 
     def _still_holds(self, switch: Switch, situation: Situation) -> bool:
         names = frozenset(switch.names)
@@ -228,28 +238,35 @@ class SparePolicy:
         return StepEstimates(situation.model, self.measurements(situation))
 
     def measurements(self, situation: Situation) -> list[TimedSubset]:
-        """Return the step of the workers in use, followed by the earlier ones that still hold."""
+        """Return the step of the workers in use, followed by the earlier ones that still hold.
+
+        A slow host can itself keep the steps from being measured, by moves and evictions. So a
+        disturbed step counts too, but only for as much of its time as the model explains.
+        """
         model = situation.model
         names = situation.in_use
         timed = [one for one in self.timed if one.holds(model) and set(one.names) != names]
         seconds = self.timer.seconds
-        assert seconds is not None
-        if self.timer.latest * CLEAR_CHANGE < seconds:  # a disturbance has ended
+        if seconds is None:
+            seconds = min(self.timer.latest, model.predict(names).seconds)
+        elif self.timer.latest * CLEAR_CHANGE < seconds:  # a disturbance has ended
             seconds = self.timer.latest
         balanced = max(seconds - situation.imbalance, min(seconds, model.predict(names).seconds))
         return [TimedSubset.of(model, names, balanced), *timed]
 
     def _update_proposal(self, situation: Situation, now: float) -> None:
-        """Keep the proposal if it still pays, and otherwise look for another."""
+        """Drop the proposal if it no longer pays, and look for a better one."""
         estimates = self._estimates(situation)
         if self.proposal is not None:
             names = frozenset(self.proposal.names)
             self.proposal = self._weigh(names, self.proposal.motive, situation, estimates)
-        if self.proposal is None and now >= self.search_at:
-            pause = SEARCH_SECONDS_PER_WORKER * len(situation.model.workers)
-            self.search_at = now + max(pause, MIN_PATIENCE)
-            self.proposal = self._search(situation, estimates, now)
+        if now < self.search_at:
+            return
+        pause = SEARCH_SECONDS_PER_WORKER * len(situation.model.workers)
+        self.search_at = now + max(pause, MIN_SEARCH_SECONDS)
+        if self.proposal is None:
             self.proposed_at = now
+        self.proposal = self._search(situation, estimates, now) or self.proposal
 
     def _search(self, situation: Situation, estimates: StepEstimates, now: float) -> Switch | None:
         """Return the most certain switch that pays, among those that the run can afford to try."""
@@ -301,6 +318,8 @@ class SparePolicy:
         needed = _needed_gain(model, in_use, names, motive)
         if motive == "possible" and not in_use <= names:
             needed = max(needed, MIN_POSSIBLE_GAIN)
+        if self.timer.seconds is None:
+            needed = CLEAR_CHANGE if names < in_use else math.inf
         if before < needed * after or situation.remaining * before < QUIET_SECONDS:
             return None
         # A trial may need two switches. A return from one host is for safety, and need not pay.
@@ -339,7 +358,9 @@ class SparePolicy:
             return None
         before = trial.switch.before
         needed = _needed_gain(model, previous, situation.in_use, trial.switch.motive)
-        if 1 <= needed < LONE_GAIN:
+        if trial.switch.motive == "recovered":  # noise hides what one host of many adds
+            needed = min(needed, 1 / MIN_POSSIBLE_GAIN)
+        elif 1 <= needed < LONE_GAIN:
             needed /= TRIAL_TOLERANCE
         if not self.timer.is_conclusive(before / needed):
             return None

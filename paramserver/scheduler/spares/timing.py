@@ -24,11 +24,13 @@ class StepTimer:
         steps: The run's steps when the open sample began, or when the timer was restarted.
         began: When the open sample began; None until the step of the restart has ended.
         samples: When each sample began, and its seconds per step.
+        disturbed_at: The last time at which steps were not typical, as during a join or a move.
     """
 
     steps: int = 0
     began: float | None = None
     samples: list[tuple[float, float]] = field(default_factory=list)
+    disturbed_at: float = 0.0
 
     def restart(self, steps: int) -> None:
         """Forget the samples, and leave out the step that is under way."""
@@ -65,11 +67,14 @@ class StepTimer:
         return began is not None
 
     @property
+    def _typical(self) -> list[tuple[float, float]]:
+        return [sample for sample in self.samples if sample[0] >= self.disturbed_at]
+
+    @property
     def seconds(self) -> float | None:
-        """The duration of a step, or None while there are too few samples."""
-        if len(self.samples) < MIN_SAMPLES:
-            return None
-        return median(seconds for _, seconds in self.samples)
+        """The duration of a step, or None while too few samples are undisturbed."""
+        typical = [seconds for _, seconds in self._typical]
+        return median(typical) if len(typical) >= MIN_SAMPLES else None
 
     @property
     def latest(self) -> float:
@@ -78,9 +83,10 @@ class StepTimer:
 
     def is_conclusive(self, limit: float) -> bool:
         """Return False while more samples may change whether a step takes longer than ``limit``."""
-        span = self.samples[-1][0] - self.samples[0][0]
-        if len(self.samples) == MAX_SAMPLES or span >= WINDOW_SECONDS / 2:
+        samples = self._typical
+        span = samples[-1][0] - samples[0][0]
+        if len(samples) == MAX_SAMPLES or span >= WINDOW_SECONDS / 2:
             return True
         # A worker that has just returned may need some steps to warm up and to get its right share.
-        ratios = [seconds / limit for _, seconds in self.samples]
+        ratios = [seconds / limit for _, seconds in samples]
         return max(ratios) < CONVINCING or min(ratios) > HOPELESS

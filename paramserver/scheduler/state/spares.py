@@ -18,7 +18,6 @@ class SpareReview:
             was last present. They include those that restart because the run has asked them to.
         costs: Their smoothed speeds, once they are measured. A spare keeps its last one.
         batch_size: The batch size to which the measured steps belong.
-        steady_at: The last time at which the run was not switching.
         advise_at: The training time of the next search for advice; None once advice was given.
         advice_streak: The number of consecutive searches that have found some.
     """
@@ -27,6 +26,5 @@ class SpareReview:
     seen: dict[str, tuple[str, float]] = field(default_factory=dict)
     costs: dict[str, WorkerCost] = field(default_factory=dict)
     batch_size: int = 0
-    steady_at: float = 0.0
     advise_at: float | None = 0.0
     advice_streak: int = 0

@@ -265,8 +265,6 @@ def _record(run: TableRun, worker: Worker, report: Report, now: float) -> None:
         worker.pushes += 1
     if report.initialized:
         run.start_training(now)
-    if calibrated and worker.speed is None:
-        run.switch_step = run.step.horizon
     # A worker that lost its microbatches still reports a median from before it slowed down.
     if calibrated or worker.speed is not None or run.step.has_work(worker.id):
         worker.speed = report.speed or worker.speed

@@ -214,7 +214,9 @@ class TableRun(Run):
     @property
     def is_switching(self) -> bool:
         """True while slices move, a worker awaits its calibration, or steps have outdated shares."""
-        is_calibrating = any(w.speed is None and w.straggling is None for w in self.workers.in_use)
+        # A takeover also clears a worker's speed, and may recur in a steady run.
+        returning = [worker for worker in self.workers.in_use if worker.step < self.switch_step]
+        is_calibrating = any(w.speed is None and w.straggling is None for w in returning)
         return super().is_switching or is_calibrating or self.step.number < self.switch_step
 
     # Training

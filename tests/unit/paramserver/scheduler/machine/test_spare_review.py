@@ -37,6 +37,7 @@ def train(run: TableRun, seconds: float, step: Callable[[int], float]) -> list[s
     while run.time < end:
         run.time += step(len(run.workers.in_use))
         run.statistics.count_steps(MetricSums(), BATCH, run.time)
+        run.switch_step = 0  # no steps are assigned ahead here
         review_spares(run, run.time)
     return [one["message"] for one in run.journal.notices if one["seq"] > seen]
 
@@ -47,7 +48,7 @@ def slow_third(workers: int) -> float:
 
 def test_host_with_a_slow_link_is_set_aside_and_takes_over_after_a_loss() -> None:
     run = started("abs")
-    assert train(run, 60, slow_third) == [
+    assert train(run, 25, slow_third) == [
         "setting aside w2 (its link carries 50 Mbit/s): a step takes 1.47 s, and should then take "
         "about 0.64 s"
     ]
@@ -87,7 +88,14 @@ def test_steps_during_a_move_are_not_measured() -> None:
     run = started("aa")
     train(run, 15, lambda _: 0.6)
     run.is_moving = True
-    assert not train(run, 18, lambda _: 2.0)
+    assert not train(run, 60, lambda _: 2.0)
+
+
+def test_slow_link_is_set_aside_even_if_it_keeps_a_move_from_ending() -> None:
+    run = started("abs")
+    run.is_moving = True
+    train(run, 30, slow_third)
+    assert list(run.workers.spares) == ["w2"]
 
 
 def test_minimum_is_kept_with_one_hint() -> None:

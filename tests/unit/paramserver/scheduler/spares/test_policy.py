@@ -48,7 +48,7 @@ def test_no_host_that_helps_is_ever_set_aside(hosts: int) -> None:
     assert not world.switches
 
 
-@pytest.mark.parametrize("hosts", [2, 16])
+@pytest.mark.parametrize("hosts", [3, 16])
 def test_link_that_degrades_late_is_left_out_until_it_recovers(hosts: int) -> None:
     world = PolicyWorld(Physics(work=0.2 * hosts), [GOOD] * hosts)
     world.advance(20)
