@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import NamedTuple
 
-from paramserver.scheduler.spares.model import CLEAR_CHANGE, Names, StepModel
+from paramserver.scheduler.spares.model import CLEAR_CHANGE, Names, StepCost, StepModel
 
 MAX_NETWORK_FACTOR = 3.0
 """Replicas and congestion can make the network take up to this multiple of its predicted time."""
@@ -43,7 +43,7 @@ class StepEstimates:
 
     A measured step is usually longer than predicted, and nothing shows why. The excess may belong to
     the links or be constant, or it may grow with the number of hosts, as the CPU time of messages does.
-    So there are two estimates, which agree for a subset that was measured.
+    So there are two estimates, which agree for the workers in use. Those come first in ``timed``.
     """
 
     def __init__(self, model: StepModel, timed: Sequence[TimedSubset]) -> None:
@@ -69,7 +69,16 @@ class StepEstimates:
             time = math.log((one.own + one.network) / cost.seconds)
             return (its_hosts == 1) != (hosts == 1), abs(size) + abs(time)
 
-        timed, timed_hosts = min(self._timed, key=distance)
+        # Conditions change, so an old measurement may speak against a subset, but never for it.
+        current = self._extrapolate(*self._timed[0], names, cost)
+        nearest = self._extrapolate(*min(self._timed, key=distance), names, cost)
+        return max(min(current), min(nearest)), max(*current, *nearest)
+
+    def _extrapolate(
+        self, timed: TimedSubset, timed_hosts: int, names: Names, cost: StepCost
+    ) -> list[float]:
+        """Return the step of ``names`` under each explanation of the excess of the step ``timed``."""
+        hosts = len(self._model.hosts(names))
         own = (cost.compute + cost.fixed) * min(timed.seconds / timed.own, 1)
         excess = max(timed.seconds - timed.own, 0)
         growth = 1.0
@@ -84,4 +93,4 @@ class StepEstimates:
             network = max(factor * cost.network, cost.network - timed.network)
             return own + network + growth * (excess - factor * timed.network)
 
-        return estimate(MAX_NETWORK_FACTOR, 1.0), estimate(1.0, growth)
+        return [estimate(MAX_NETWORK_FACTOR, 1.0), estimate(1.0, 1.0), estimate(1.0, growth)]
