@@ -60,7 +60,7 @@ def describe_advice(model: StepModel, in_use: Names, better: Switch) -> str:
     if len(names) == 1 or len(model.hosts(names)) == 1 < len(model.hosts(in_use)):
         choice = f"on {_listed(names)} alone"
     return (
-        f"this run would finish sooner {choice}: up to {format_rate(model.examples / better.after)} "
+        f"this run would finish sooner {choice}: about {format_rate(model.examples / better.after)} "
         f"examples/s, against {format_rate(model.examples / better.before)} now"
     )
 

@@ -100,9 +100,9 @@ def test_slow_link_is_set_aside_even_if_it_keeps_a_move_from_ending() -> None:
 
 def test_minimum_is_kept_with_one_hint() -> None:
     (hint,) = train(started("abs", min_in_use=3), 200, slow_third)
-    assert hint.startswith("this run would finish sooner without w2: up to 1,870 examples/s")
+    assert hint.startswith("this run would finish sooner without w2: about 1,865 examples/s")
     (hint,) = train(started("ab", min_in_use=2), 200, lambda _: 2.4)
-    assert "sooner on w0 alone: up to 1,000 examples/s, against 500 now" in hint
+    assert "sooner on w0 alone: about 1,000 examples/s, against 500 now" in hint
     assert "sooner" not in "".join(train(started("ab", min_in_use=2), 200, lambda _: 1.3))
 
 
