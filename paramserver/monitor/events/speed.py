@@ -57,7 +57,7 @@ def format_spare(name: str, spare: SpareDocument) -> str:
     line = f"spare {name}: {spare['reason']}"
     if spare["retry_seconds"] is None:
         return line
-    return f"{line}; reconsidered within {format_age(spare['retry_seconds'])}"
+    return f"{line}; reconsidered in about {format_age(spare['retry_seconds'])}"
 
 
 def _format_gain(host: HostGain) -> str:

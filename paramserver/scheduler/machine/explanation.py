@@ -31,21 +31,26 @@ def review_explanation(run: Run, situation: Situation, now: float) -> None:
     seconds = run.seconds(now)
     if not run.may_have_spares or (isinstance(spec, TableRunSpec) and spec.uses_solver):
         return
-    is_measured = policy.timer.seconds is not None and policy.trial is None
-    if not is_measured or seconds < max(run.explanation_due, MIN_INTERVAL):
+    step = policy.timer.seconds
+    if step is None or policy.trial is not None or seconds < max(run.explanation_due, MIN_INTERVAL):
         return
     model = situation.model
     run.explanation_due = seconds + max(MIN_INTERVAL, INTERVAL_PER_WORKER * len(model.workers))
-    alternatives = list_alternatives(spec, model, situation.limits, _bounds(run, model))
-    speed = explain_speed(situation, policy.measurements(situation), alternatives)
+    alternatives = list_alternatives(spec, model, situation.limits, _bounds(run, model, step))
+    # The policy may go by one fast sample. But the last steps before a pause or the end always seem
+    # fast, because they are counted together.
+    current, *earlier = policy.measurements(situation)
+    speed = explain_speed(situation, [current._replace(seconds=step), *earlier], alternatives)
     if seconds >= HINT_SECONDS and policy.proposal is None:
         _give_hint(run, speed, now)
     run.explanation = speed
 
 
-def _bounds(run: Run, model: StepModel) -> RunBounds:
+def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
     statistics = run.statistics
     steps = statistics.total_examples / model.examples or math.inf
+    if isinstance(run.spec, TableRunSpec) and run.spec.early_stopping.max_seconds:
+        steps = min(steps, run.spec.early_stopping.max_seconds / step_seconds)
     epoch_steps = steps
     if statistics.epochs_done or isinstance(run.spec, TableRunSpec):
         epoch_steps = statistics.examples_per_epoch / model.examples

@@ -69,6 +69,13 @@ function renderRuns(status, checkpoints) {
     const waiting = run.waits_for ? `waiting for ${run.waits_for}` : "active";
     return run.place === undefined ? waiting : `queued (${run.place} of ${queue.length}), ${waiting}`;
   };
+  // Only the peers that follow a run know its spares.
+  const workers = (run) => {
+    const known = map(status.run).run === run.name ? map(map(status.run).spares) : {};
+    const spares = list(run.workers).filter((name) => Object.hasOwn(known, name)).length;
+    const inUse = count(list(run.workers).length - spares);
+    return spares > 0 ? `${inUse} + ${count(spares)} spare` : inUse;
+  };
   const checkpoint = (run) => {
     const { age, saved } = map(checkpoints[run.name]);
     return isNumber(age) ? (saved ? `${duration(age)} ago` : `none for ${duration(age)}`) : DASH;
@@ -79,7 +86,7 @@ function renderRuns(status, checkpoints) {
     [
       ["Run", (run) => ({ text: text(run.name), href: run.scheduler ? statusUrl(status, run.scheduler) : null })],
       ["State", state],
-      ["Workers", (run) => (run.place === undefined ? count(list(run.workers).length) : DASH), true],
+      ["Workers", (run) => (run.place === undefined ? workers(run) : DASH), true],
       ["Last checkpoint", checkpoint, true],
     ],
     [...active, ...queue],

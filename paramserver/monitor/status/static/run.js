@@ -238,7 +238,7 @@ function renderCharts(charts) {
 const isSpare = (run, name) => Object.hasOwn(map(run.spares), name);
 
 function spareState(spare) {
-  const retry = isNumber(spare.retry_seconds) ? `; reconsidered within ${duration(spare.retry_seconds)}` : "";
+  const retry = isNumber(spare.retry_seconds) ? `; reconsidered in about ${duration(spare.retry_seconds)}` : "";
   return `spare: ${text(spare.reason)}${retry}`;
 }
 

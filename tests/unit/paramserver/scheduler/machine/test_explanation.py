@@ -125,6 +125,14 @@ def test_summary_names_the_host_that_a_minimum_keeps() -> None:
     assert loads(TableRun, dumps(run), run.spec).explanation == run.explanation
 
 
+def test_one_fast_sample_does_not_change_the_explanation() -> None:
+    run = started("ab", min_in_use=2)
+    train(run, 60, lambda _: 3.0)
+    run.explanation_due = 0.0
+    train(run, 1, lambda _: 1.1)
+    assert summary(run)[1].startswith("a step takes 3.00 s")
+
+
 def test_spare_is_listed_and_counted_as_such_until_it_dies() -> None:
     run = started("abs")
     train(run, 70, slow_third)
