@@ -331,7 +331,7 @@ steps, or as the last boundary of a loop over steps.
 """
 
 
-class Switch(NamedTuple):
+class PlanSwitch(NamedTuple):
     """Asks a script's members to wait at a boundary, where the scheduler takes the spares out.
 
     Attributes:
@@ -373,7 +373,7 @@ class ReplicaPlan(NamedTuple):
     awaits_main: bool = False
     main_left_at: Increment | None = None
     out_of_memory_at: Increment | None = None
-    switch: Switch | None = None
+    switch: PlanSwitch | None = None
 
     @property
     def microbatches(self) -> int:
@@ -532,7 +532,7 @@ class ReplicaProgress(NamedTuple):
             script's code.
         main_gaps: The steps in which it has skipped code that no main worker may have completed.
         not_bit_identical: Why it has found that the run is not bit-identical to others.
-        switch: The number of the last `Switch` for which it has waited, or 0.
+        switch: The number of the last `PlanSwitch` for which it has waited, or 0.
         switch_obstacle: Why it must not start its script again in that switch.
         delivers_files: False if the files that it would write as the main worker stay on another host.
         has_main_code: True if its script has code that only the main worker runs.

@@ -14,7 +14,13 @@ from paramserver.scheduler.advice import microbatches_option
 from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.dispatch.microbatches import fit_microbatches
 from paramserver.scheduler.dispatch.previews import Previews
-from paramserver.scheduler.messages import Place, Readiness, ReplicaPlan, ReplicaProgress, Switch
+from paramserver.scheduler.messages import (
+    Place,
+    PlanSwitch,
+    Readiness,
+    ReplicaPlan,
+    ReplicaProgress,
+)
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer
 from paramserver.scheduler.state.workers import Workers
@@ -99,7 +105,7 @@ class Replicas:
     behind: list[str] = field(default_factory=list)
     has_rejected: bool = False
     vacancy: Vacancy | None = None
-    switch: Switch | None = None
+    switch: PlanSwitch | None = None
     handover: Handover | None = None
     appointed: Peer | None = None
     required_until: dict[Peer, float] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Takes a script's spares out of its plan, and moves the main role off them; see `Switch`.
+"""Takes a script's spares out of its plan, and moves the main role off them; see `PlanSwitch`.
 
 The plan announces a switch, and the members wait for it at one boundary. The scheduler acts only once
 all of them have reported from there. So no spare gives up its state unless a confirmed worker in use
@@ -17,7 +17,7 @@ from paramserver.base import PeerId
 from paramserver.scheduler.dispatch.replicas import PATIENCE, Handover
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
-from paramserver.scheduler.messages import Switch
+from paramserver.scheduler.messages import PlanSwitch
 
 SET_ASIDE = "it is a spare"
 MIN_STEPS_LEFT = 4
@@ -45,7 +45,7 @@ def follow_spares(run: ScriptRun, now: float) -> None:
         _make_switch(run, switch, now)
 
 
-def _choose_switch(run: ScriptRun, now: float) -> Switch | None:
+def _choose_switch(run: ScriptRun, now: float) -> PlanSwitch | None:
     """Return the switch that the members should make, or None if none is needed or safe now."""
     group = run.replicas
     workers = run.workers
@@ -70,10 +70,10 @@ def _choose_switch(run: ScriptRun, now: float) -> Switch | None:
     current = group.switch
     if current is not None and current.leaving == leaving and current.successor == successor:
         return current
-    return Switch(plan.generation + 1, leaving, successor)
+    return PlanSwitch(plan.generation + 1, leaving, successor)
 
 
-def _make_switch(run: ScriptRun, switch: Switch, now: float) -> None:
+def _make_switch(run: ScriptRun, switch: PlanSwitch, now: float) -> None:
     """Remove the spares or begin a handover, now that all members wait at the same boundary."""
     group = run.replicas
     assert group.plan is not None

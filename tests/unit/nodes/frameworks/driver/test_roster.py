@@ -30,7 +30,7 @@ def report(name: str, incarnation: int = 1, **fields: Any) -> ReportScript:
 
 def progress(steps: int, **workers: int) -> RunDocument:
     states = {name: {"incarnation": one, "examples": 4} for name, one in workers.items()}
-    return cast(RunDocument, {"steps": steps, "workers": states})
+    return cast(RunDocument, {"status": "running", "steps": steps, "workers": states})
 
 
 def training(*names: str) -> Roster:
