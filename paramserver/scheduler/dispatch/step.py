@@ -320,7 +320,9 @@ class BspSteps:
         Only steps that no worker has reached yet are affected.
         """
         candidates = self._candidates(workers)
-        reached = max((worker.step for worker in candidates), default=0)
+        if not candidates:
+            return
+        reached = max(worker.step for worker in candidates)
         for assignment in self.assignments:
             window = assignment.window
             count = window.microbatches

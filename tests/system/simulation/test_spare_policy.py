@@ -22,7 +22,7 @@ async def step_seconds(lab: Lab) -> float:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("slow", [[1, 3], [0]], ids=["two hosts", "the leader"])
+@pytest.mark.parametrize("slow", [[1, 3], [0, 2]], ids=["not the leader", "also the leader"])
 def test_run_does_without_slow_links_until_they_recover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: list[int]
 ) -> None:
