@@ -498,7 +498,7 @@ class BaseDriver(ABC):
         Time spent queued behind another run, or with this process suspended, does not count.
 
         Raises:
-            TryAgain: Requests have failed for ``recovery_timeout`` seconds.
+            TryAgain: Requests have failed for longer than `_patience`.
         """
         spec, now = self._spec, self._clock.read(self._loop.time())
         since = since if since is not None else now
@@ -511,7 +511,7 @@ class BaseDriver(ABC):
             limit = spec.timeout if self.stopping else spec.recovery_timeout
             log.warning("run %s is unreachable, retrying for %g s: %s", spec.name, limit, error)
         self._arm_stop_timeout()
-        if elapsed <= spec.recovery_timeout:
+        if elapsed <= self._patience():
             return since
         if self.started or spec.name in self._peer.view.map.runs:
             raise TryAgain(
@@ -521,6 +521,20 @@ class BaseDriver(ABC):
             f"run {spec.name} did not start within {elapsed:.0f} s (cluster.recovery_timeout): "
             f"it was waiting for {self.waits_for()}"
         ) from error
+
+    def _patience(self) -> float:
+        """Return the seconds for which this driver retries an unreachable run.
+
+        The leader also waits ``recovery_timeout`` for a lost scheduler, but may begin later, after an
+        election. The driver must outlast it, because only the leader's verdict restarts the run.
+        """
+        spec = self._spec
+        coordinator = self._peer.coordinator
+        scheduler = self._peer.view.map.scheduler(spec.name)
+        has_left = scheduler is not None and scheduler.name not in coordinator.members.current
+        if has_left and coordinator.leader() is not None:
+            return 2 * spec.recovery_timeout + spec.timeout
+        return spec.recovery_timeout
 
     def _arm_stop_timeout(self) -> None:
         """Start a deadline of one request timeout if the run is both stopping and unreachable."""

@@ -93,3 +93,24 @@ def test_one_host_trains_in_bursts_and_its_spare_resumes_soon_after_its_loss(
 
     with chosen_spares(first_peer_from_step_8), checked_bursts(pytest.fail, events):
         simulate([BOTH] * 2, scenario)
+
+
+def test_without_spares_the_driver_outlasts_the_leaders_wait_for_a_lost_scheduler(
+    tmp_path: Path,
+) -> None:
+    spec = SPEC.model_copy(update={"min_shards": 1, "epochs": 2, "recovery_timeout": 8.0})
+
+    async def scenario(lab: Lab) -> None:
+        await lab.start()
+        host = await lab.cluster.host.running()
+        training = await lab.train(spec, tmp_path)
+        await asyncio.sleep(2.0)
+        address = host.runs.address("r")
+        lab.members[0].crash(silently=True)
+        async with asyncio.timeout(100.0):
+            while not training.done():
+                await host.pool.drop(address)  # requests fail at once, as with no route to the host
+                await asyncio.sleep(0.5)
+        assert training.result().spec.attempt == 2
+
+    simulate([BOTH] * 2, scenario, replicas=1)

@@ -59,6 +59,12 @@ def test_launched_peers_and_the_driver_get_the_timeouts(tmp_path: Path) -> None:
             assert f"cluster.{key}={seconds}" in " ".join(command.arguments)
 
 
+def test_launched_peers_do_not_take_the_default_replicas_for_a_choice(tmp_path: Path) -> None:
+    assert "cluster.replicas" not in str(plan_peers(digits(), "run", tmp_path).job.commands)
+    chosen = plan_peers(digits("cluster.replicas=3"), "run", tmp_path)
+    assert "cluster.replicas=3" in str(chosen.job.commands)
+
+
 def test_gpus_are_assigned_round_robin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cards = [DeviceInfo(index, "A card", "A platform", "gpu", 4, 8 << 30, "1") for index in (1, 2)]
     monkeypatch.setattr(peers, "select_gpus", lambda *_: cards)

@@ -90,3 +90,12 @@ def test_one_push_between_hosts_that_seemed_fast_does_not_count() -> None:
     for seconds in (0.3, 0.04, 0.2):
         meter.record_transfer(seconds, 0.0, remote=True)
     assert meter.transfer == 0.2
+
+
+def test_the_shards_time_per_step_outlasts_a_calibration() -> None:
+    meter = SpeedMeter(payload=100)
+    for step, total in ((10, 5.0), (10, 5.5), (14, 6.0)):
+        meter.record_updates(step, total, 0.0)
+    meter.reset()
+    compute(meter, 1.0)
+    assert meter.pop_speed() == Speed(0.25, fixed=0.25, payload=100)
