@@ -215,7 +215,7 @@ class ClusterConfig(Section):
             enough. Shards without a label form a group too, so it is enough to label the shard that is
             behind a slow link.
         min_slice_bytes: The minimum size of a slice of a new run's weights, from 4 KiB to 4 MiB;
-            by default 500 kB or more. Smaller slices spread a small model over more shards.
+            by default, the slices follow the model's size and the number of hosts.
         min_workers: The number of workers that a run on an existing cluster waits for before it
             starts. A script also waits for all workers that it launches itself.
         min_in_use: The fewest workers that a run keeps in use, even if it would be faster with more
