@@ -40,14 +40,14 @@ def _setting(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) 
 class EqualHosts:
     """A run with Adam on ``count`` hosts, of which the ``first`` are there from the start."""
 
-    def __init__(self, count: int, first: int, *, elastic: bool) -> None:
+    def __init__(self, count: int, first: int, *, elastic: bool, steps: int = STEPS) -> None:
         self.loop = FastShardsLoop(0)
         adam = Optimizer(name="adam", learning_rate=0.1)
         self.spec = TableRunSpec(
             name="run",
             table=TableSpec(size=SIZE, consistency="bsp", microbatches=first, optimizer=adam),
             batch_size=256,
-            examples=256 * STEPS,
+            examples=256 * steps,
             epochs=1,
             min_workers=first,
             min_shards=first,
@@ -133,12 +133,12 @@ def test_eight_hosts_and_the_seven_survivors_send_the_bytes_of_a_ring(tmp_path: 
 
 @pytest.mark.long  # the next test also has the hosts outgrow the slices
 def test_ten_hosts_that_join_two_send_the_bytes_of_a_ring(tmp_path: Path) -> None:
-    hosts = EqualHosts(12, 2, elastic=True)
+    hosts = EqualHosts(12, 2, elastic=True, steps=32)
 
     async def join() -> None:
         await hosts.reach(2)
         hosts.start(slice(2, None))
-        busiest, _ = await hosts.measure(STEPS - 4, 12)
+        busiest, _ = await hosts.measure(28, 12)
         assert 1 <= busiest < 1.1
 
     assert hosts.train(tmp_path, join).spec.attempt == 2
