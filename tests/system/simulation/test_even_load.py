@@ -35,6 +35,8 @@ def _setting(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) 
     caplog.set_level(logging.CRITICAL)
     monkeypatch.setattr(spreading, "SETTLING_SECONDS", 0.3)
     monkeypatch.setattr(Arithmetic, "overlaps_transfers", False)  # like a built-in model of 1 MB
+    # Measuring a link is rare and has its own budget, but one would dominate these few steps.
+    monkeypatch.setattr("paramserver.monitor.links.meter.measures_for_host", lambda *_: False)
 
 
 class EqualHosts:
