@@ -50,7 +50,9 @@ def test_nothing_inspects_code_or_the_interpreter() -> None:
         ]
         for module, tree in MODULES.items()
     }
-    assert {module: uses for module, uses in found.items() if uses} == {}
+    # Python has no other list of the files to flush before `exec`, which would drop their buffers.
+    allowed = {"nodes.frameworks.worker.open_files": ["gc"]}
+    assert {module: uses for module, uses in found.items() if uses} == allowed
 
 
 def test_one_module_reads_the_scripts_variables() -> None:
