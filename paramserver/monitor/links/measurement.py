@@ -22,6 +22,8 @@ ENOUGH_TRIPS = 4
 """A transfer shows the rate once it lasts `ENOUGH_SECONDS`, and this many round trips."""
 SLOW_SECONDS = 0.5
 """Even one of the first transfers shows the rate if it takes this long."""
+SHARED_FACTOR = 1.2
+"""A transfer has shared its link if the interface has carried this multiple of its bytes."""
 MIN_PINGS = 3
 PING_INTERVAL = 0.03
 PING_SECONDS = 0.5
@@ -95,13 +97,15 @@ class LinkProbe:
             carried = {name: after[name][upload] - before[name][upload] for name in interfaces}
             interfaces = {name for name in interfaces if carried[name] >= size}
             enough = ENOUGH_SECONDS if size >= SMALL_TRANSFER else SLOW_SECONDS
-            is_last = size >= largest or seconds >= max(enough, ENOUGH_TRIPS * trip)
             total = min((carried[name] for name in interfaces), default=0)
-            if is_last or total >= 2 * SMALL_TRANSFER:
-                best = max(best, size / max(seconds - trip, seconds / 4), total / elapsed)
-            if is_last:
+            trip = min(trip, seconds)
+            if size >= largest or seconds >= max(enough, ENOUGH_TRIPS * trip):
                 break
-        return best
+            if total >= 2 * SMALL_TRANSFER:
+                best = max(best, total / elapsed)
+        if total <= SHARED_FACTOR * size:  # on a busy link, ``trip`` may include a queue
+            best = max(best, size / max(seconds - trip, seconds / 4))
+        return max(best, total / elapsed)
 
     async def _time(self, size: int, *, upload: bool) -> float:
         """Return the seconds that a transfer of ``size`` bytes takes, including one round trip."""

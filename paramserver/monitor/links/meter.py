@@ -149,6 +149,7 @@ class LinkMeter:
     async def _refresh(self, occasion: Occasion, partners: Sequence[str], usual: LinkSpeed) -> None:
         expected = self._link or usual
         good = 1 / expected.byte / TOLERANCE
+        typical = 1 / usual.byte / TOLERANCE
         found = _BestResults()
         largest = self._schedule.largest_transfer
         attempts = [(address, largest) for address in islice(cycle(partners), MAX_PARTNERS)]
@@ -166,7 +167,8 @@ class LinkMeter:
             if found.round_trip <= TOLERANCE * expected.round_trip + TRIP_NOISE:
                 if size == SMALL_TRANSFER and found.rate > AMPLE_HEADROOM * self._traffic:
                     return
-                if found.rate >= good:
+                # A link that has recovered may be as fast as the other hosts' links.
+                if good <= found.rate <= 2 / expected.byte or found.rate >= max(good, typical):
                     break
             await asyncio.sleep(PARTNER_DELAY)
         if found.rate:

@@ -7,11 +7,12 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from paramserver.base import Consistency
 from paramserver.cluster.map import ClusterMap
 from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
-from paramserver.config.spec.table import Consistency, Optimizer, TableSpec
+from paramserver.config.spec.table import Optimizer, TableSpec
 from paramserver.scheduler.machine.run import Run
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop

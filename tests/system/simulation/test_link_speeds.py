@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from paramserver.scheduler.machine.run import Run
-from tests.harness.simulation.lab import BOTH, MBIT, Lab, endless, simulate
+from tests.harness.simulation.lab import BOTH, MBIT, WORKER, Lab, endless, simulate
 from tests.harness.simulation.network import Uplink
 
 
@@ -23,9 +24,10 @@ async def start(lab: Lab, mbit: list[int], directory: Path) -> list[Uplink]:
     for member in lab.members:
         member.process.work = 0.2
         member.process.min_work = 0.19
+    shards = sum(member.shard for member in lab.members)
     spec = endless("bsp")
     table = spec.table.model_copy(update={"microbatches": len(mbit)})
-    await lab.train(spec.model_copy(update={"table": table, "min_shards": len(mbit)}), directory)
+    await lab.train(spec.model_copy(update={"table": table, "min_shards": shards}), directory)
     await asyncio.sleep(10.0)
     return links
 
@@ -64,3 +66,21 @@ def test_busy_equal_links_are_measured_cheaply(tmp_path: Path, hosts: int) -> No
         assert traffic["BytesRequest"].bytes < 0.01 * sum(one.bytes for one in traffic.values())
 
     simulate([BOTH] * hosts, scenario)
+
+
+def test_the_recovery_of_a_spare_that_nobody_can_connect_to_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("paramserver.scheduler.machine.table.review.review_spares", Mock())
+
+    async def scenario(lab: Lab) -> None:
+        lab.fabric.refused.add(("peer-0", "peer-1"))
+        links = await start(lab, [1000, 50], tmp_path)
+        lab.run.set_spares({"peer-1": "its link is slow"}, lab.run.time)
+        await asyncio.sleep(10.0)
+        assert_rates(lab.run, [50, 50])
+        links[1].rate = 1000 * MBIT
+        await asyncio.sleep(30.0)
+        assert_rates(lab.run, [1000, 1000])
+
+    simulate([BOTH, WORKER], scenario)
