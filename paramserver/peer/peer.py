@@ -60,7 +60,15 @@ from paramserver.config import (
     join_address,
     read_status_tokens,
 )
-from paramserver.errors import ConfigurationError, NotReady, StorageFailed, Unsupported
+from paramserver.errors import (
+    ConfigurationError,
+    NotReady,
+    OutcomeUnknown,
+    SessionExpired,
+    StorageFailed,
+    Unavailable,
+    Unsupported,
+)
 from paramserver.monitor import (
     DialBackService,
     HealthMonitor,
@@ -302,7 +310,10 @@ class Peer:
                 await self._prepare(stack)
                 async with asyncio.TaskGroup() as group:
                     tasks = [group.create_task(service) for service in self._services(group)]
-                    await self._join_members()
+                    try:
+                        await self._join_members()
+                    except (Unavailable, OutcomeUnknown, SessionExpired) as error:
+                        raise NotReady(f"cannot join the cluster: {error}") from error
                     try:
                         yield self
                     finally:

@@ -373,7 +373,8 @@ class Roster:
         else:
             if worker.worked and now - (worker.accepted_at or 0.0) >= HEALTHY_AFTER:
                 self._failures[name] = 0
-            self._failures[name] += 1
+            if end.exit_code != TryAgain.exit_code:  # a timeout is no fault of the worker
+                self._failures[name] += 1
             self.last_failure = error
             if mistake or self._failures[name] >= MAX_FAILURES:
                 worker.final = True

@@ -25,6 +25,8 @@ MIN_UPTIME = 12.0
 """Seconds a peer must run for its count of consecutive crashes to reset."""
 MAX_CRASHES = 5
 """Consecutive crashes after which a peer is no longer restarted."""
+RETRY_DELAY = 30.0
+"""Seconds between the further restarts of a peer that only keeps failing to reach its cluster."""
 FIRST_NOTICE_AFTER = 2.0
 NOTICE_INTERVAL = 30.0
 """Seconds between notices about peers in the cluster manager's queue."""
@@ -44,6 +46,9 @@ class Supervisor:
     `MAX_CRASHES`. After SIGTERM a local peer stays down, because its user stopped it. A peer on a
     cluster manager is requested again, because it was preempted.
 
+    A peer that cannot reach its cluster is never given up once the run has started, because an
+    overload or an outage passes. After `MAX_CRASHES`, it is restarted rarely, and counts as absent.
+
     Args:
         launcher: Starts the peers; already connected.
         job: The launcher's job.
@@ -59,7 +64,7 @@ class Supervisor:
     Attributes:
         gone: The peers that will not be restarted, each with the error that ended it.
         crashed: Those of them that are workers and have crashed too often, each with how it has.
-        absent: The peers whose hosts are away, and for which the run does not wait.
+        absent: The peers whose hosts are away, or that keep failing to join. Nothing waits for them.
         replaced: The total number of restarts.
         run_started: Set this when the run has started. Until then, a peer's error fails the run.
         needed: The numbers of workers and of shards that the run needs in order to start or continue.
@@ -174,11 +179,18 @@ class Supervisor:
             self._responding = False
             self._watch_queue(self._statuses, now)
             return
-        self._responding, self._statuses = True, statuses
-        self.absent = frozenset(name for name in statuses if statuses[name].state == "absent")
+        self._responding = True
+        self._statuses = statuses
+        self.absent = frozenset(
+            name
+            for name, status in statuses.items()
+            if status.state == "absent" or self._keeps_failing(name, now)
+        )
         for name, status in statuses.items():
             if status.state == "running":
-                is_replacement = name not in self._running_since and self._crashes[name]
+                is_replacement = (
+                    name not in self._running_since and 0 < self._crashes[name] < MAX_CRASHES
+                )
                 if is_replacement and self._bootstrap.remote:
                     self._recovering_until = now + self._recovery_timeout
                 self._running_since.setdefault(name, now)
@@ -194,6 +206,10 @@ class Supervisor:
         if self._review is None and self._workers <= self.gone.keys():
             raise [*self.gone.values()][-1]
         self._watch_queue(statuses, now)
+
+    def _keeps_failing(self, name: str, now: float) -> bool:
+        uptime = now - self._running_since.get(name, now)
+        return self._crashes[name] >= MAX_CRASHES and uptime < RETRY_DELAY
 
     def _show_progress(self, name: str) -> None:
         for text in startup_progress(self._launcher.logs(name)):
@@ -225,7 +241,14 @@ class Supervisor:
         lasted = now - self._running_since.pop(name, now) >= MIN_UPTIME
         if verdict == "healthy" or (verdict is None and lasted and code != NotReady.exit_code):
             self._crashes[name] = 0
-        self._schedule_restart(name, what, error, now)
+        is_cut_off = code == NotReady.exit_code or (code == TryAgain.exit_code and lasted)
+        if is_cut_off and self.run_started and self._crashes[name] + 1 >= MAX_CRASHES:
+            if self._crashes[name] < MAX_CRASHES:
+                self._report(f"{what}: restarting it every {RETRY_DELAY:g} s from now on")
+            self._crashes[name] = MAX_CRASHES
+            self._restart_at[name] = now + RETRY_DELAY
+        else:
+            self._schedule_restart(name, what, error, now)
 
     def _schedule_restart(self, name: str, what: str, error: ParamserverError, now: float) -> None:
         self._crashes[name] += 1
@@ -257,7 +280,8 @@ class Supervisor:
 
     def _watch_queue(self, statuses: Mapping[str, PeerStatus], now: float) -> None:
         """Report the queued peers that the run is waiting for, and fail if the wait takes too long."""
-        pending = [status for status in statuses.values() if status.state == "pending"]
+        awaited = [status for name, status in statuses.items() if name not in self.absent]
+        pending = [status for status in awaited if status.state == "pending"]
         running = {name for name, status in statuses.items() if status.state == "running"}
         roles = zip((self._workers, self._shards or self._workers), self.needed, strict=True)
         if not pending or all(len(running & names) >= count for names, count in roles):

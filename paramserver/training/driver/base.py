@@ -49,6 +49,7 @@ from paramserver.training.driver.diagnosis import (
     probe_shards,
     raise_outcome,
 )
+from paramserver.training.driver.overload import OverloadDetector
 from paramserver.training.driver.ownership import (
     last_attempt,
     read_submitted,
@@ -115,6 +116,7 @@ class BaseDriver(ABC):
         self._saver: RunSaver | None = None  # while `_drive` runs
         self._copies = CopyKeeper(self.plan, self._spec, peer)
         self._loop = asyncio.get_running_loop()
+        self._overload = OverloadDetector()
         self._clock = PauseAwareClock(self._loop.time(), 2 * spec.timeout)
 
     def next_attempt(self, resume: Resume | None) -> Self:
@@ -335,6 +337,7 @@ class BaseDriver(ABC):
             TryAgain: A stop was requested, and a peer that the run needs is unreachable.
         """
         limit = asyncio.timeout(None)
+        watching = group.create_task(self._overload.watch(self._peer.coordinator))
         try:
             async with limit:
                 self._stop_timeout = limit
@@ -347,6 +350,7 @@ class BaseDriver(ABC):
                 f"{self._spec.timeout:g} s, so the steps since the last checkpoint are lost"
             ) from None
         finally:
+            watching.cancel()
             self._stop_timeout = None
             self._copies.stop()
         if result.failed_with(NoContact):
@@ -498,7 +502,7 @@ class BaseDriver(ABC):
         Time spent queued behind another run, or with this process suspended, does not count.
 
         Raises:
-            TryAgain: Requests have failed for longer than `_patience`.
+            TryAgain: Requests have failed for longer than `_patience`, without a sign of overload.
         """
         spec, now = self._spec, self._clock.read(self._loop.time())
         since = since if since is not None else now
@@ -511,7 +515,8 @@ class BaseDriver(ABC):
             limit = spec.timeout if self.stopping else spec.recovery_timeout
             log.warning("run %s is unreachable, retrying for %g s: %s", spec.name, limit, error)
         self._arm_stop_timeout()
-        if elapsed <= self._patience():
+        is_overloaded = self._overload.excuses(elapsed, spec.recovery_timeout, self._loop.time())
+        if elapsed <= self._patience() or is_overloaded:
             return since
         if self.started or spec.name in self._peer.view.map.runs:
             raise TryAgain(

@@ -273,12 +273,19 @@ class WorkerRole:
             Banned: It was evicted for a fault of its own.
         """
         async with _blob_client(peer, spec) as blobs:
-            if (built := await self._build(peer, spec, blobs)) is None:
+            try:
+                built = await self._build(peer, spec, blobs)
+            except TryAgain:  # the driver may be overloaded, so the caller starts over
+                past.joined = True
+                await asyncio.sleep(spec.timeout)
+                return
+            if built is None:
                 past.over = past.declined = True
                 return
             compute, fingerprint = built
-            # The delays are 0, 1, 3, 7, ... timeouts, up to the recovery timeout.
-            backoff = Backoff(spec.timeout, spec.timeout + spec.recovery_timeout)
+            # The delays are 0, 1, 3, 7, ... timeouts, up to half the time for which a run waits for
+            # a worker. A longer delay would fail a run whose workers were all evicted.
+            backoff = Backoff(spec.timeout, spec.timeout + spec.recovery_timeout / 2)
             while not self._leaving and not is_moved():
                 me = past.next_identity(peer.me)
                 reporter = self._reporter(me, peer, spec, fingerprint)
@@ -316,6 +323,9 @@ class WorkerRole:
 
         The result is the `Compute` and the data's fingerprint, or None if this worker cannot train the
         run.
+
+        Raises:
+            TryAgain: The download of the data has stalled. The scheduler has been told.
         """
         loop = asyncio.get_running_loop()
         reporter = self._reporter(peer.me, peer, spec, "")
@@ -329,6 +339,8 @@ class WorkerRole:
         except Exception as error:  # a run's recipe is untrusted input and must not end this peer
             if self._opening.exception() is not error:  # `run` raises the error of the device
                 await _decline(spec, reporter, error)
+            if isinstance(error, TryAgain):
+                raise
             return None
         finally:
             await cancel_and_wait(heartbeats)

@@ -117,6 +117,7 @@ async def test_exits_of_a_host_that_was_cut_off_are_no_crashes(
             peer.terminate()
             await until(lambda old=old: driver.launcher.logs("peer") not in (old, ""))
         assert not driver.supervisor.gone
+        assert not driver.supervisor.absent
 
 
 async def test_a_host_that_leaves_is_not_restarted(tmp_path: Path) -> None:

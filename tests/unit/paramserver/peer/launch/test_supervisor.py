@@ -199,14 +199,20 @@ def test_replacement_gets_time_to_declare_the_slices_lost(tmp_path: Path) -> Non
         assert supervisor.check() is waits
 
 
-def test_replacement_that_slowly_fails_to_join_is_given_up(tmp_path: Path) -> None:
+def test_peer_that_keeps_failing_to_join_is_retried_but_not_awaited(tmp_path: Path) -> None:
     launcher, supervisor = training(tmp_path, "slurm")
-    for death in range(MAX_CRASHES):
+    for death in range(2 * MAX_CRASHES):
+        supervisor.check()
         for second in (0, 1):
             supervisor.poll(100 * death + second)
         launcher.statuses["peer-1"] = exited(NotReady.exit_code)
         supervisor.poll(100 * death + 2 * MIN_UPTIME)
-    assert [*supervisor.gone] == ["peer-1"]
+    assert (supervisor.absent, supervisor.check()) == ({"peer-1"}, False)
+    assert len(launcher.reports) == MAX_CRASHES
+    for second in (2000, 2001, 2100):
+        supervisor.poll(second)
+    assert supervisor.is_running("peer-1")
+    assert not supervisor.gone
 
 
 def test_spare_worker_does_not_stand_in_for_a_queued_shard(tmp_path: Path) -> None:
