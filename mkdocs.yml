@@ -76,6 +76,7 @@ nav:
       - concepts/architecture.md
       - concepts/consistency.md
       - concepts/scaling.md
+      - concepts/spares.md
       - concepts/slow-networks.md
       - concepts/failures.md
       - concepts/replication.md
