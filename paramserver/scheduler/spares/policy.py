@@ -106,6 +106,7 @@ class SparePolicy:
         proposal: The switch that the estimates favor. There has been one ever since `proposed_at`.
         decided: The switch that the run has yet to make.
         trial: The trial that is under way.
+        undone: The switch back after a failed trial, until its own steps have been measured.
         started_at: The time of the first review.
         switched_at: The time of the last switch.
         switch_cost: The seconds that the last trial's switch has cost; a guess before the first.
@@ -123,6 +124,7 @@ class SparePolicy:
     proposed_at: float = 0.0
     decided: Switch | None = None
     trial: SwitchTrial | None = None
+    undone: Switch | None = None
     started_at: float | None = None
     switched_at: float = 0.0
     switch_cost: float = 2.0
@@ -168,6 +170,11 @@ class SparePolicy:
             self.switched_at = now
             self.retried_at = now
         seconds = self.timer.seconds
+        if self.undone is not None and seconds is not None:
+            # If switching back has not helped, something else has slowed the trial, so it may recur.
+            if self.undone.after < (self.undone.before + self.undone.after) / 2 < seconds:
+                self.timed = self.timed[1:]
+            self.undone = None
         if self.trial is not None and seconds is not None:
             self.decided = self._judge(self.trial, situation, seconds, now)
         if self.decided is not None and not self._still_holds(self.decided, situation):
@@ -190,7 +197,10 @@ class SparePolicy:
         if not self.costs:
             self.retried_at = now
         self.costs = {name: self.costs.get(name) or model.costs_of(name) for name in spares}
-        if switch.motive != "undo":
+        if switch.motive == "undo":
+            self.undone = switch
+        else:
+            self.undone = None
             self.trial = SwitchTrial(switch, previous, now, self.timer.steps)
         self.switched_at = now
         self.interrupt(self.timer.steps)

@@ -58,6 +58,18 @@ def test_host_with_a_slow_link_is_set_aside_and_takes_over_after_a_loss() -> Non
     assert not run.workers.spares
 
 
+def test_return_that_passing_load_has_spoiled_is_tried_again_soon() -> None:
+    run = started("abs")
+    train(run, 40, slow_third)
+    run.workers.links["s"] = run.workers.links["a"]
+    for _ in range(30):
+        if run.workers.spares:
+            train(run, 0.1, slow_third)
+    assert "did not pay" in train(run, 20, lambda _: 0.9)[0]
+    train(run, 45, lambda workers: 1.2 / workers + 0.05)
+    assert not run.workers.spares
+
+
 def test_restart_that_the_run_has_asked_for_is_a_loss_only_once_it_is_overdue() -> None:
     run = started("abs")
     train(run, 30, slow_third)
