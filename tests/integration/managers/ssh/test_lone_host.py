@@ -1,6 +1,7 @@
 """A run goes down to one host, which is then lost. The spare finishes it with the same model."""
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,13 +17,14 @@ SLOW_LINK = 1_000_000
 RISK = r"only the host of (\w+)-\S+ trains, so a crash there would now repeat .* kept (.*)\);"
 PROGRAMS = {
     "run": ("train.py",),
-    "train": ("digits", "--epochs=60", "--set=model.layers=[{units=1500},{units=10}]"),
+    "train": ("digits", "--epochs=30", "--set=model.layers=[{units=1500},{units=10}]"),
 }
 SCRIPT = f"""{MODELS["numpy"]}
 import os, time
 for step in run.steps(800):
     train(step)
-    time.sleep(0.3 if os.path.exists(os.getenv("HOLD_FILE", "")) else 0.02)
+    if os.path.exists(os.path.expanduser("~/test/hold")):
+        time.sleep(0.3 if "HOLD_FILE" in os.environ else 0.03)
 """
 
 
@@ -31,10 +33,16 @@ def start(lab: Lab, verb: str, slow: Machine, hosts: str = "") -> Running:
     lab.laptop.variables |= WITH_SPARES
     lab.laptop.write({"project/train.py": SCRIPT})
     slow.limit_link(SLOW_LINK)
-    hold = SLOW_WORKERS | {"HOLD_FILE": f"/home/{slow.user}/test/hold", "HOLD_AFTER": "0"}
-    options = [f"--env={name}={value}" for name, value in hold.items()]
-    common = (*OPTIONS, "--output=out", "--set=cluster.recovery_timeout=20")
-    return lab.laptop.start(verb, *lab.on_ssh(hosts), *common, *options, *PROGRAMS[verb])
+    for host in lab.hosts:
+        variables = f"PYTHONPATH={SLOW_WORKERS['PYTHONPATH']}"
+        if host is slow:
+            variables += " HOLD_FILE=$HOME/test/hold HOLD_AFTER=0"
+        host.write({"python": f'#!/bin/sh\nexport {variables}\nexec {sys.executable} "$@"\n'})
+        (host.home / "python").chmod(0o755)
+    hosts = hosts or ",".join(host.name for host in lab.hosts)
+    on_ssh = ("--on=ssh", f"--hosts={hosts}", "--set=launch.ssh.python=~/python")
+    options = (*OPTIONS, "--output=out", "--set=cluster.recovery_timeout=20")
+    return lab.laptop.start(verb, *on_ssh, *options, *PROGRAMS[verb])
 
 
 def wait_for_lone_host(lab: Lab, command: Running) -> tuple[Machine, str]:
