@@ -17,7 +17,6 @@ import numpy as np
 from scripts.benchmarks.harness import environments
 from scripts.benchmarks.harness.commands import OUTPUT, Command, Event, running
 from scripts.benchmarks.harness.suite import Settings
-from scripts.benchmarks.suites.hosts import script
 from scripts.benchmarks.suites.hosts.machines import Machines, open_machines
 from scripts.benchmarks.suites.jobs import SGD, Job, image_keys
 from scripts.benchmarks.suites.slowlink.network import INTERFACE, Host, Link
@@ -188,7 +187,7 @@ def _arguments(
     options.append("--set=device.select=numpy")
     if setup.kind == "builtin":
         return _mlp(setup.weights, machines.project).command(*options)
-    shutil.copy(script.__file__, machines.project)
+    shutil.copy(Path(__file__).with_name("script.py"), machines.project)
     program = ["script.py", str(setup.weights), str(BATCH_SIZE)]
     return ["paramserver", "run", f"--output={OUTPUT}", *options, *program]
 
@@ -221,7 +220,7 @@ async def _ddp_ranks(
         "MASTER_PORT": str(TORCHRUN_PORT),
         "WORLD_SIZE": str(len(hosts)),
     }
-    arguments = [script.__name__, str(setup.weights), str(BATCH_SIZE), OUTPUT]
+    arguments = [f"{__package__}.script", str(setup.weights), str(BATCH_SIZE), OUTPUT]
     async with contextlib.AsyncExitStack() as stack:
         ranks = []
         for rank, host in enumerate(hosts):
