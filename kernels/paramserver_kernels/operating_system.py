@@ -260,6 +260,12 @@ def memory_limit() -> int:
     return min([physical_memory(), *(int(limit) for limit in limits if limit.isdecimal())])
 
 
+def peak_memory() -> int:
+    """Return the most bytes that this process has had in physical memory."""
+    unit = 1024 if IS_LINUX else 1
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+
+
 def limit_memory_growth(size: int) -> None:
     """Let this process's address space grow by at most ``size`` bytes. macOS enforces no such limit.
 

@@ -9,14 +9,12 @@ driver repeats all limits in its replies, so they outlive the worker's process u
 from __future__ import annotations
 
 import re
-import resource
-import sys
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from nodes.frameworks.messages import SizeLimit
 from paramserver.errors import ParamserverError
-from paramserver_kernels.operating_system import memory_limit
+from paramserver_kernels.operating_system import memory_limit, peak_memory
 
 SAVE_MEMORY = "use a smaller or quantized model, LoRA, an 8-bit optimizer or a larger device"
 """The advice where smaller microbatches would not help."""
@@ -71,8 +69,7 @@ class MemoryLimits:
 
 def host_memory_use() -> float:
     """Return the largest fraction of the host's memory that this process has used."""
-    unit = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / memory_limit()
+    return peak_memory() / memory_limit()
 
 
 def find_memory_error(outermost: BaseException | None) -> BaseException | None:
