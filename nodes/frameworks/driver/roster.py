@@ -441,6 +441,8 @@ class Roster:
         worker = self.workers.get(name)
         if self._dismissal is not None or (worker is not None and worker.final):
             return "final"
+        if self._is_done and worker is not None and worker.report.step == SETUP:
+            return "final"  # a spare exits at once, perhaps without a last report
         in_loop = worker is not None and worker.accepted_at is not None
         if name not in self._launched or (self._steps is None and not in_loop):
             return None

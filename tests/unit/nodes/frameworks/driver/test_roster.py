@@ -80,6 +80,16 @@ def test_only_long_progress_forgives_exceptions(
     assert sum("Traceback" in line.text for line in roster.messages) == 1
 
 
+def test_a_spare_is_not_restarted_once_the_run_is_done() -> None:
+    roster = training("a", "b")
+    roster.record(report("b", 2), SCRIPT, 0)
+    assert roster.review("b") == "crashed"
+    state = progress(5, a=1)
+    state["status"] = "done"
+    roster.observe(state)
+    assert roster.review("b") == "final"
+
+
 def test_a_death_is_forgiven_only_after_the_workers_own_work() -> None:
     roster = training("a", "b")
     roster.observe(progress(5, a=1))
