@@ -20,6 +20,8 @@ from paramserver.scheduler.spares.policy import Situation
 MIN_INTERVAL = 10.0
 INTERVAL_PER_WORKER = 1.0
 """The seconds of training between two explanations. They grow with the run, as the CPU time does."""
+MAX_EXPLANATIONS = 15
+"""The number of recent explanations from which the summary takes a typical one."""
 HINT_SECONDS = 30.0
 """After this much training, advice that two explanations in a row have given is also printed, once."""
 
@@ -43,7 +45,12 @@ def review_explanation(run: Run, situation: Situation, now: float) -> None:
     speed = explain_speed(situation, [current._replace(seconds=step), *earlier], alternatives)
     if seconds >= HINT_SECONDS and policy.proposal is None:
         _give_hint(run, speed, now)
-    run.explanation = speed
+    comparable = [one for one in run.explanations if _hosts(one) == _hosts(speed)]
+    run.explanations = (*comparable, speed)[-MAX_EXPLANATIONS:]
+
+
+def _hosts(speed: SpeedDocument) -> set[str]:
+    return {host["name"] for host in speed["hosts"]}
 
 
 def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
@@ -60,7 +67,7 @@ def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
 
 def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
     advice = speed["advice"]
-    previous = run.explanation["advice"] if run.explanation else None
+    previous = run.explanations[-1]["advice"] if run.explanations else None
     if run.has_advised or advice is None or previous is None:
         return
     # The review of the spares has a hint of its own about the minimum, which names the workers.
@@ -68,6 +75,20 @@ def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
         run.has_advised = True
         run.journal.record_hint(f"{speed['message']}; {advice['message']}", now)
         run.revision += 1
+
+
+def describe_speed(run: Run) -> SpeedDocument | None:
+    """Return the newest explanation or, for a finished run, the recent one with the median step.
+
+    Each covers only some seconds. Passing load at the end must not make the summary call a useful
+    host harmful.
+    """
+    if not run.explanations:
+        return None
+    if not run.finished:
+        return run.explanations[-1]
+    ordered = sorted(run.explanations, key=lambda speed: speed["step_seconds"])
+    return ordered[len(ordered) // 2]
 
 
 def describe_spares(run: Run, now: float) -> dict[str, SpareDocument]:

@@ -8,7 +8,7 @@ from typing import cast
 from pydantic import BaseModel
 
 from paramserver.config import Phase
-from paramserver.scheduler.machine.explanation import describe_spares
+from paramserver.scheduler.machine.explanation import describe_spares, describe_speed
 from paramserver.scheduler.machine.run import Run
 from paramserver.scheduler.machine.safeguard import describe_risk
 from paramserver.scheduler.machine.stragglers import stragglers
@@ -98,7 +98,7 @@ def describe(run: Run, now: float) -> RunDocument:
         "seconds": seconds,
         "longest_pause": statistics.longest_pause,
         "time_breakdown": statistics.time_usage.dump(),
-        "speed": run.explanation,
+        "speed": describe_speed(run),
         "samples_per_second": _ratio(statistics.examples, seconds),
         "loss": statistics.loss,
         "metrics": (statistics.recent if training else statistics.last_epoch).means(),

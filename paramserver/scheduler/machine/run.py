@@ -90,7 +90,7 @@ class Run(ABC):
         time: Time of the last event.
         review_due: Time of the next review of the run's speed.
         reviewed_step: The step at which the shares were last reviewed.
-        explanation: The latest explanation of the run's speed.
+        explanations: The recent explanations of the speed of the hosts in use, the newest last.
         explanation_due: The training time at which the next one is built.
         has_advised: Whether a hint has given an explanation's advice in this attempt.
         has_stalled_worker: Whether the last tick has spared a worker that makes no progress, because
@@ -123,7 +123,7 @@ class Run(ABC):
     time: float = 0.0
     review_due: float = 0.0
     reviewed_step: int = 0
-    explanation: SpeedDocument | None = None
+    explanations: tuple[SpeedDocument, ...] = ()
     explanation_due: float = 0.0
     has_advised: bool = False
     has_stalled_worker: bool = False

@@ -40,7 +40,7 @@ def review_spares(run: Run, now: float) -> None:
     _record_speeds(run)
     model = step_model(run)
     if model is None or len(model.workers) < 2:
-        run.explanation = None
+        run.explanations = ()
         return
     situation = _situation(run, model.without_noise())
     policy = run.spare_review.policy
@@ -114,7 +114,7 @@ def _use(run: Run, model: StepModel, names: Names, why: str, now: float) -> None
         for name in sorted(model.workers.keys() - names)
     }
     run.journal.record_spares(len(spares), f"{describe_change(old, spares)}: {why}", now)
-    run.explanation = None
+    run.explanations = ()
     run.explanation_due = 0.0
     run.set_spares(spares, now)
 

@@ -122,7 +122,7 @@ def test_summary_names_the_host_that_a_minimum_keeps() -> None:
         "a step takes 1.47 s, about 73 % of it for transfers at 50 Mbit/s to w2",
         "with --set cluster.min_in_use=1, it would be an estimated 2.3 times as fast, on 2 workers",
     ]
-    assert loads(TableRun, dumps(run), run.spec).explanation == run.explanation
+    assert loads(TableRun, dumps(run), run.spec).explanations == run.explanations
 
 
 def test_one_fast_sample_does_not_change_the_explanation() -> None:
@@ -131,6 +131,15 @@ def test_one_fast_sample_does_not_change_the_explanation() -> None:
     run.explanation_due = 0.0
     train(run, 1, lambda _: 1.1)
     assert summary(run)[1].startswith("a step takes 3.00 s")
+
+
+def test_slow_last_seconds_show_in_the_status_but_not_in_the_summary() -> None:
+    run = started("ab", min_in_use=2)
+    train(run, 90, lambda _: 0.64)
+    train(run, 25, lambda _: 1.5)
+    assert summary(run)[1].startswith("a step takes 1.50 s")
+    run.finish("done", run.time)
+    assert summary(run)[1].startswith("a step takes 0.64 s")
 
 
 def test_spare_is_listed_and_counted_as_such_until_it_dies() -> None:
@@ -149,7 +158,7 @@ def test_many_hosts_get_a_short_summary_and_one_worker_gets_none() -> None:
     run = started("".join(map(chr, range(65, 97))), microbatches=32, min_in_use=32)
     train(run, 61, lambda _: 0.12)
     assert "29 more in between" in summary(run)[0]
-    assert len(json.dumps(run.explanation)) < 2000
+    assert len(json.dumps(run.explanations[-1])) < 2000
     run = started("a")
     train(run, 70, slow_third)
     assert not summary(run)
