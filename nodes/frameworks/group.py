@@ -239,6 +239,10 @@ class Group(Protocol):
     def must_switch(self) -> bool:
         """True if the workers should call `switch` before a boundary. All agree on it."""
 
+    @property
+    def gives_up_main(self) -> bool:
+        """True if that switch is to move the main role away from this worker."""
+
     def switch(self) -> None:
         """Let the spares leave, and start their scripts again. The main role may move here.
 
@@ -340,6 +344,7 @@ class LocalGroup:
     settings: Any = None
     meets = False
     must_switch = False
+    gives_up_main = False
     joining: Joining | None = None
     out_of_memory_at: int | None = None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
@@ -10,7 +11,9 @@ from nodes.frameworks.group import Group
 from nodes.frameworks.loop.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.workers import Workers, oldest
-from nodes.frameworks.state import ScriptState, decode, encode
+from nodes.frameworks.state import ScriptState, decode, encode, suspects
+
+log = logging.getLogger(__name__)
 
 SMALL_BYTES = 64 << 10
 """The largest variable that the workers compare whenever they meet after a step."""
@@ -64,6 +67,7 @@ class MainWorker:
         self._budget = Budget()
         self._large_budget = Budget()  # one large comparison must not suspend the small ones
         self._compares = True  # at the next meeting
+        self._initial_suspects: dict[str, int] | None = None
 
     @property
     def is_main(self) -> bool:
@@ -85,6 +89,11 @@ class MainWorker:
             self._was_read = True
             self._workers.group.note_main_code(has_variables=self._state.may_have_variables)
         return self.is_main
+
+    def note_initial_variables(self) -> None:
+        """Remember the unregistered variables before the first loop. Later calls do nothing."""
+        if self._initial_suspects is None:
+            self._initial_suspects = suspects.fingerprints(self._state)
 
     def begin_step(self) -> None:
         """Note that a step begins, which ends the set-up."""
@@ -158,7 +167,20 @@ class MainWorker:
         survivors = self._workers.exchange("a switch", None)
         if self.depends_on in survivors:
             self.depends_on = None
+        if self._group.gives_up_main:
+            self._warn_of_variables()
         self._group.switch()
+
+    def _warn_of_variables(self) -> None:
+        """Name what a successor may lack, such as a best loss that guards the best model's file."""
+        current = suspects.fingerprints(self._state)
+        names = suspects.differing(self._initial_suspects or {}, current)
+        if names:
+            log.warning(
+                "the main role is about to move, but these variables have changed and are not "
+                f"registered, so they stay behind: {suspects.listing(names)}. Keep those that the "
+                "script's output depends on, such as a best loss, in run.state"
+            )
 
     def barrier(self, label: str, produce: Callable[[], bytes] = bytes) -> bytes:
         """Like `decide`, but also wait until all workers see the files that the main one has closed."""

@@ -557,6 +557,8 @@ class Script:
         self._place = place
         loop = self.loops[-1]
         in_steps = loop.source is not None and loop.index != loop.length
+        if self.settings is not None and place != "prepare":
+            self.main.note_initial_variables()
         if not self.is_catching_up:
             self._watch_gradients(in_steps=in_steps)
             checkpoint |= self._precedes_shortage(place)

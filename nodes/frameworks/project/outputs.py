@@ -51,6 +51,7 @@ class Baseline(Document):
         logs: How far each log has been read.
         directories: The directories of the snapshot.
         has_ended: True if the script has reached its end.
+        protected: The files whose changes are not returned; see `Outputs.protect`.
     """
 
     term: Term
@@ -58,6 +59,7 @@ class Baseline(Document):
     logs: dict[str, FollowedLog] = {}  # noqa: RUF012
     directories: list[str] = []  # noqa: RUF012
     has_ended: bool = False
+    protected: dict[str, FileVersion] = {}  # noqa: RUF012
 
 
 class Outputs:
@@ -74,6 +76,7 @@ class Outputs:
             self._store.directory.mkdir(exist_ok=True)
         self._logs = dict(baseline.logs)
         self._complete: dict[str, FileVersion] = {}  # the last closed version of each returned file
+        self._protected = dict(baseline.protected)
         self._original_directories = set(baseline.directories)
         self._directories: list[str] = []
         self._has_ended = baseline.has_ended
@@ -116,6 +119,37 @@ class Outputs:
                 await self._client.download(needed, self._store.add)
                 await asyncio.to_thread(copy.restore, stale, returned.directories, self._store)
                 await asyncio.to_thread(self._begin, manifest, files, stale, own_since_ns)
+
+    def protect(self) -> None:
+        """Return no change to the predecessors' closed files until `repair` is called.
+
+        A successor repeats the script's set-up, which may clear its output directory, or write the
+        header of a table with the mode "w". That must not erase what the run has written since.
+        """
+        self._protected = dict(self._complete)
+
+    async def repair(self, patience: float) -> None:
+        """Restore the protected files that are gone or have shrunk, and end their protection."""
+        if not self._protected:
+            return
+        copy = self._copy
+        found = await asyncio.to_thread(copy.scan)
+        erased = {
+            path: version
+            for path, version in self._protected.items()
+            if path not in found or found[path].size < version.size
+        }
+        if erased:
+            with copy.cache.writing():
+                async with self._uploading, copy.updating(patience):  # an upload deletes blobs
+                    stale = await asyncio.to_thread(copy.find_stale, erased)
+                    await self._client.download(blob_sizes(stale.values()), self._store.add)
+                    await asyncio.to_thread(copy.restore, stale, (), self._store)
+        await asyncio.to_thread(self._end_protection)
+
+    def _end_protection(self) -> None:
+        with self._capturing:  # a capture in progress may have seen the damage
+            self._protected = {}
 
     def _find_truncated(self, manifest: ProjectManifest) -> dict[str, FileVersion | None]:
         """Return the snapshot's version of each model that a killed worker has left incomplete."""
@@ -174,13 +208,15 @@ class Outputs:
             created = sorted(directories - self._original_directories)
             self._has_unshared |= created != self._directories
             self._directories = created
-            for path in sorted(self._stamps.keys() - found.keys()):
+            for path in sorted(self._stamps.keys() - found.keys() - self._protected.keys()):
                 self._captured[path] = None
                 self._has_unshared = True
                 for known in (self._stamps, self._logs, self._complete):
                     known.pop(path, None)
             changed = {
-                path: stamp for path, stamp in found.items() if self._stamps.get(path) != stamp
+                path: stamp
+                for path, stamp in found.items()
+                if self._stamps.get(path) != stamp and path not in self._protected
             }
             closed = changed.keys() - self._copy.open_files() if changed else set()
             self._interval = max(SWEEP_INTERVAL, (time.thread_time() - started) / SWEEP_SHARE)
@@ -305,6 +341,7 @@ class Outputs:
                 logs=dict(self._logs),
                 directories=sorted(self._original_directories),
                 has_ended=self._has_ended,
+                protected=self._protected,
             )
 
     async def finish(self, patience: float) -> bool:

@@ -11,6 +11,7 @@ framework. Adding the workers' gradients is the job of `paramserver.training.rep
 - `project` gives the script the project's snapshot, and `parent` returns its files after its exit.
 - `setup` gives all workers the same seeds, lets one worker per host prepare data first, and notices a
   script that trains without joining.
+- `open_files` and `erasures` tell whether a restart would damage the script's files.
 - `torchrun` explains the failure of a script that was written for that launcher.
 - `identity` hashes the user's code and arguments, which must be those of the run.
 - `output` records what the script prints.

@@ -23,6 +23,7 @@ from nodes.frameworks.description import Description
 from nodes.frameworks.group import Cursor, Joining, Place, SaveState
 from nodes.frameworks.messages import SETUP
 from nodes.frameworks.project.messages import Stage
+from nodes.frameworks.worker.erasures import Erasures
 from nodes.frameworks.worker.identity import UserCode
 from nodes.frameworks.worker.joining import ClusterJoining
 from nodes.frameworks.worker.open_files import flush_open_files
@@ -56,6 +57,7 @@ class ClusterGroup:
         joined: True once the script has called `join`.
         is_exiting: True once the script has ended, or was made to exit.
         code: The user's code. It must be set before the script starts.
+        erasures: What the script's set-up has erased, if the worker works in place.
     """
 
     def __init__(self, worker: WorkerPeer) -> None:
@@ -75,6 +77,7 @@ class ClusterGroup:
         self._needs_main = False
         self._shares_setup = False
         self._noted: set[bool] = set()  # the calls of `note_main_code` since the last other call
+        self.erasures = Erasures()
         self.code: UserCode
         self._replica: ScriptReplica
         self._collective: Collective
@@ -168,6 +171,7 @@ class ClusterGroup:
             self._start, self._output.step = None, self._worker.files.fetched_step
             if self._worker.project.copy is not None:  # the run may have passed further barriers
                 self._call(self._worker.project.fetch)
+                self._call(self._worker.project.repair)
 
     def confirm(self) -> None:
         """See `Group.confirm`."""
@@ -211,6 +215,11 @@ class ClusterGroup:
         """See `Group.must_switch`."""
         return self._replica.must_switch
 
+    @property
+    def gives_up_main(self) -> bool:
+        """See `Group.gives_up_main`."""
+        return self.is_main and self._replica.restarts_in_switch
+
     def switch(self) -> None:
         """See `Group.switch`."""
         worker = self._worker
@@ -220,7 +229,7 @@ class ClusterGroup:
             in_place = worker.project.copy is None
             if was_main or in_place:  # no other worker's files are kept
                 obstacle = flush_open_files(in_place=in_place)
-            obstacle = obstacle or self.code.describe_edit()
+            obstacle = obstacle or self.erasures.describe_loss() or self.code.describe_edit()
             if was_main:
                 worker.project.capture()
                 stage: Stage = "paused" if obstacle is None else "running"
@@ -316,6 +325,8 @@ class ClusterGroup:
         exact: int = 0,
     ) -> ClusterGroup:
         """See `Group.begin`."""
+        if sizes:  # the first gradient
+            self.erasures.end_setup()
 
         def begin() -> None:
             self._collective = self._replica.begin(label, parts, sizes, note, stream, dtypes, exact)
@@ -354,6 +365,7 @@ class ClusterGroup:
 
     def report_step(self, summary: StepSummary) -> None:
         """See `Group.report_step`."""
+        self.erasures.end_setup()  # a worker that is alone sends no gradient
         self._output.step = summary.step + 1
         self._post(partial(self._replica.report_step, summary), wake=False)
 

@@ -108,6 +108,8 @@ def run_script(
     main.__file__ = path = os.path.abspath(file)
     group.code = UserCode(command, Path(path), project.read_source)
     set_up(group)
+    if project.copy is None:
+        sys.addaudithook(group.erasures.audit)
     try:
         if command.is_module:
             _import_package(main, command.target)

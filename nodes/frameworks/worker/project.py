@@ -162,6 +162,7 @@ class WorkerProject:
         if self.copy is None or replica.is_main == self._is_main:
             return
         own_since_ns = self._started_ns if self._is_main is None else time.time_ns()
+        is_newcomer = self._is_main is None and replica.members[0] != replica.me
         self._is_main, self._outputs = replica.is_main, None
         await cancel_and_wait(*self._sweeping)
         if replica.is_main:
@@ -170,11 +171,18 @@ class WorkerProject:
             replica.main_role.note_files_returned(replica.step)
             with contextlib.suppress(Fenced):
                 await outputs.take_over(self._manifest, own_since_ns, self._patience)
+                if is_newcomer and replica.start is not None:
+                    outputs.protect()
                 self._outputs = outputs
                 sweep = outputs.sweep_periodically(
                     lambda: replica.step, replica.main_role.note_files_returned
                 )
                 self._sweeping = [asyncio.create_task(sweep)]
+
+    async def repair(self) -> None:
+        """Call `Outputs.repair` at the end of a newcomer's set-up, if it is the main worker."""
+        if self._outputs is not None:
+            await self._outputs.repair(self._patience)
 
     async def share_setup(self, worker: str) -> None:
         """Share the files that ``worker`` has written in the main worker's set-up, before it joins."""

@@ -13,11 +13,12 @@ import numpy as np
 import pytest
 
 from nodes.errors import NotAdmitted
+from nodes.frameworks.group import LocalGroup
 from nodes.frameworks.state import suspects
 from paramserver.errors import TryAgain
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 from tests.harness.script_threads import Threads
-from tests.harness.scripts import SavingGroup, new_script
+from tests.harness.scripts import SavingGroup, new_script, script_with
 
 BATCHES = [np.ones((4, 1), np.float32)] * 5
 IN_EPOCH_1: Any = ("step", 5)
@@ -461,3 +462,13 @@ def test_noise_that_no_worker_can_repeat_turns_nobody_away(tmp_path: Path) -> No
                 run.backward(1.0, 1 + run.step * noise.standard_normal(64, np.float32))
 
     assert values(Threads(tmp_path, b=("step", 2)).run(script)) == [None, None]
+
+
+def test_a_move_of_the_main_role_names_what_stays_behind(caplog: pytest.LogCaptureFixture) -> None:
+    with script_with(), mock.patch.multiple(LocalGroup, must_switch=True, gives_up_main=True):
+        run = NumpyRun(Model(1))
+        best = 0.0
+        for _ in run.epochs(2):
+            assert ".best`" not in caplog.text
+            best = max(best, epoch(run))
+    assert ".best`" in caplog.text

@@ -296,3 +296,22 @@ async def test_the_remedy_for_a_script_that_asks_git_works(project: Path) -> Non
     _, there = await run.main_worker("a")
     assert await asyncio.to_thread(subprocess.check_output, command, cwd=there) == b"mine\n"
     assert not explain_git(error, run.snapshot.manifest)
+
+
+async def test_a_successors_setup_erases_nothing(project: Path) -> None:
+    run = Run(project)
+    first, here = await run.main_worker("a")
+    files = {"results/best": "model", "loss.csv": "loss\n0.9\n", "starts": "a"}
+    write(here, files)
+    await sweep(first)
+    second, there = await run.main_worker("b", 2)
+    second.protect()
+    shutil.rmtree(there / "results")
+    write(there, {"loss.csv": "loss\n", "starts": "ab"})
+    await sweep(second)
+    assert read(project) == files
+    await second.repair(60)
+    assert read(there) == files | {"starts": "ab"}
+    (there / "results/best").unlink()
+    await sweep(second)
+    assert read(project) == read(there)

@@ -1,0 +1,64 @@
+"""Notes which files a script's set-up erases, since a new start of the script would erase them again.
+
+For example, a set-up writes the header of ``loss.csv`` with the mode "w", and each epoch appends a row.
+A worker with a working copy gets such rows back from the driver; see `Outputs.repair`. If the workers
+write in place, nobody has them, so a healthy worker must not repeat that set-up.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from typing import Any
+
+from nodes.frameworks.project.logs import has_events
+
+MAX_PATHS = 10_000
+_EVENTS = frozenset({"open", "os.remove", "shutil.rmtree"})
+
+
+class Erasures:
+    """The paths that a script has truncated or deleted before it began to train."""
+
+    def __init__(self) -> None:
+        self._in_setup = True
+        self._paths: dict[str, set[tuple[str, int]]] = {}
+
+    def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Note an operation of the set-up. Pass this method to `sys.addaudithook`."""
+        if not self._in_setup or event not in _EVENTS or len(self._paths) >= MAX_PATHS:
+            return
+        if event == "open" and not arguments[2] & os.O_TRUNC:
+            return
+        if event == "os.remove" and arguments[1] != -1:  # relative to a directory, as within rmtree
+            return
+        with contextlib.suppress(TypeError, OSError):  # a descriptor has no path
+            self._paths[os.path.abspath(os.fsdecode(arguments[0]))] = set()
+
+    def end_setup(self) -> None:
+        """Remember what the set-up has left at those paths. Later calls do nothing."""
+        if self._in_setup:
+            self._in_setup = False
+            self._paths = {path: _files_at(path) for path in list(self._paths)}
+
+    def describe_loss(self) -> str | None:
+        """Return what a repeated set-up would erase of the later output, or None if nothing."""
+        for path, files in self._paths.items():
+            if not has_events(path) and _files_at(path) - files:
+                return f"a new start of the script would erase {os.path.basename(path)!r}"
+        return None
+
+
+def _files_at(path: str) -> set[tuple[str, int]]:
+    """Return the path and the size of each file at or below ``path``, unless it is empty.
+
+    Times do not count, because every worker's set-up may write the same settings or lock files.
+    """
+    below = [os.path.join(folder, name) for folder, _, names in os.walk(path) for name in names]
+    files = set()
+    for file in filter(os.path.isfile, [path, *below]):
+        with contextlib.suppress(OSError):
+            size = os.path.getsize(file)
+            if size:
+                files.add((file, size))
+    return files

@@ -1,0 +1,41 @@
+"""A worker knows whether repeating its script's set-up would erase later output."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from nodes.frameworks.worker.erasures import Erasures
+
+
+@pytest.mark.parametrize(
+    ("event", "arguments", "is_lost"),
+    [
+        ("open", ("out/loss.csv", "w", os.O_TRUNC), True),
+        ("open", ("out/loss.csv", "a", os.O_APPEND), False),
+        ("open", (7, "w", os.O_TRUNC), False),
+        ("os.remove", (b"out/loss.csv", -1), True),
+        ("shutil.rmtree", (Path("out"), None), True),
+    ],
+)
+def test_only_later_output_counts(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    event: str,
+    arguments: tuple[object, ...],
+    is_lost: bool,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    table = Path("out/loss.csv")
+    table.parent.mkdir()
+    erasures = Erasures()
+    erasures.audit(event, arguments)
+    table.write_text("loss\n")
+    erasures.end_setup()
+    erasures.audit("open", (table, "w", os.O_TRUNC))
+    assert erasures.describe_loss() is None
+    table.write_text("loss\n0.9\n")
+    erasures.end_setup()
+    assert (erasures.describe_loss() is not None) == is_lost
