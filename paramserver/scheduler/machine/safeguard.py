@@ -25,7 +25,8 @@ def lone_hosts(run: Run) -> frozenset[str]:
     """Return the hosts that the driver has not recently refused as the only one in use."""
     obstacles = run.safeguard.obstacles
     refused = {host for host, (_, until) in obstacles.items() if run.time < until}
-    return frozenset(_hosts(run) - refused)
+    seen = {host for host, _ in run.spare_review.seen.values()}  # a successor may be restarting
+    return frozenset((_hosts(run) | seen) - refused)
 
 
 def may_train_alone(run: Run, host: str, now: float) -> bool:
@@ -108,7 +109,10 @@ def describe_risk(run: Run) -> str | None:
 
 
 def _hosts(run: Run) -> set[str]:
-    return {worker.host for worker in run.workers.enabled}
+    """Return the hosts of the enabled workers, and of the spares that are starting again."""
+    seen = run.spare_review.seen
+    spares = {host for name, (host, _) in seen.items() if name in run.workers.spares}
+    return spares | {worker.host for worker in run.workers.enabled}
 
 
 def _current_lone_host(run: Run) -> str | None:

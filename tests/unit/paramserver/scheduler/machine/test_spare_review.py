@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from paramserver.base.identity import PeerId
+from paramserver.scheduler.machine.safeguard import LINGER_SECONDS, LINGER_STEPS, review_safeguard
 from paramserver.scheduler.machine.spare_review import review_spares
 from paramserver.scheduler.machine.table.run import TableRun
 from paramserver.scheduler.messages import LinkSpeed, Speed, TimeBreakdown
@@ -127,3 +128,26 @@ def test_asynchronous_run_only_gets_advice() -> None:
     (hint,) = train(run, 200, lambda _: 2.4)
     assert "on w0 alone" in hint
     assert not run.workers.spares
+
+
+def on_lone_host() -> TableRun:
+    run = started("ab")
+    review_spares(run, 0.0)
+    run.set_spares({"w1": "it is slow"}, 0.0)
+    review_safeguard(run, 0.0)
+    return run
+
+
+def test_successor_that_restarts_on_the_lone_host_recalls_no_spare() -> None:
+    run = on_lone_host()
+    run.evict(PeerId("w0", 1), "restarting", 1.0, cause="switching")
+    review_spares(run, 1.0)
+    assert list(run.workers.spares) == ["w1"]
+
+
+def test_safeguard_outlasts_a_spares_long_setup() -> None:
+    run = on_lone_host()
+    run.evict(PeerId("w1", 1), "it is a spare", 1.0, cause="switching")
+    run.statistics.steps += LINGER_STEPS + 1
+    review_safeguard(run, LINGER_SECONDS + 2)
+    assert run.safeguard.lone is not None
