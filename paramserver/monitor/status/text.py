@@ -32,7 +32,7 @@ def format_status(status: Status, coordinator: str | None) -> list[str]:
         (f"  {one.name}", one.address, _duties(one, status, coordinator), _page(one, multi_host))
         for one in members
     ]
-    problems = [f"  problem: {problem['message']}" for problem in status["health"]["problems"]]
+    problems = [f"  problem: {message}" for message in _problems(status)]
     health = "degraded" if problems else "healthy"
     runs = [line for run in status["runs"] for line in _run_lines(run)] + _queue_lines(status)
     waiting = [
@@ -150,6 +150,20 @@ def _memory_lines(status: Status) -> list[str]:
         full = f"{100 * memory['used'] / max(memory['limit'], 1):.0f} % full"
         lines.append((f"shard {name}", pluralize(rows, "primary row"), used, full))
     return format_columns(lines, "<>>>")
+
+
+def _problems(status: Status) -> list[str]:
+    """Return the messages of the cluster's problems.
+
+    The health report lacks the problems of a peer that has missed its last probe, as a driver behind
+    a slow link may. So the risk of a lone host is also taken from the run itself.
+    """
+    messages = [problem["message"] for problem in status["health"]["problems"]]
+    for run in status["runs"]:
+        state = run.get("state")
+        if state is not None and state["crash_risk"] is not None:
+            messages.append(f"run {state['run']}: {state['crash_risk']}")
+    return list(dict.fromkeys(messages))
 
 
 def _queue_lines(status: Status) -> list[str]:

@@ -63,6 +63,13 @@ def test_peers_and_progress_are_formatted() -> None:
     ]
 
 
+def test_a_lone_host_is_shown_once_even_if_the_health_report_lacks_it() -> None:
+    run = state(run="r", crash_risk="only w trains")
+    lines = lines_of(run=run)
+    assert lines[:2] == ["cluster lab: 1 peer, degraded", "  problem: run r: only w trains"]
+    assert lines_of(run=run, health={"problems": [{"message": "run r: only w trains"}]}) == lines
+
+
 def test_the_reducers_of_a_script_are_named() -> None:
     driver = Member(name="driver", incarnation=1, address="a:1")
     shard = driver.model_copy(update={"name": "used"})
