@@ -3,18 +3,22 @@
 For example, a set-up writes the header of ``loss.csv`` with the mode "w", and each epoch appends a row.
 A worker with a working copy gets such rows back from the driver; see `Outputs.repair`. If the workers
 write in place, nobody has them, so a healthy worker must not repeat that set-up.
+
+A set-up such as ``if exists(out): rmtree(out)`` erases nothing at its first start. So a directory that
+it has newly created in the project counts too. If that has existed before, the set-up shows its intent.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+from pathlib import Path
 from typing import Any
 
 from nodes.frameworks.project.logs import has_events
 
 MAX_PATHS = 10_000
-_EVENTS = frozenset({"open", "os.remove", "shutil.rmtree"})
+_EVENTS = frozenset({"open", "os.mkdir", "os.remove", "shutil.rmtree"})
 
 
 class Erasures:
@@ -23,6 +27,7 @@ class Erasures:
     def __init__(self) -> None:
         self._in_setup = True
         self._paths: dict[str, set[tuple[str, int]]] = {}
+        self._created: set[str] = set()
 
     def audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Note an operation of the set-up. Pass this method to `sys.addaudithook`."""
@@ -33,7 +38,12 @@ class Erasures:
         if event == "os.remove" and arguments[1] != -1:  # relative to a directory, as within rmtree
             return
         with contextlib.suppress(TypeError, OSError):  # a descriptor has no path
-            self._paths[os.path.abspath(os.fsdecode(arguments[0]))] = set()
+            path = os.path.abspath(os.fsdecode(arguments[0]))
+            if event == "os.mkdir":
+                if path in self._paths or not _is_new_output_directory(Path(path)):
+                    return
+                self._created.add(path)
+            self._paths[path] = set()
 
     def end_setup(self) -> None:
         """Remember what the set-up has left at those paths. Later calls do nothing."""
@@ -45,8 +55,19 @@ class Erasures:
         """Return what a repeated set-up would erase of the later output, or None if nothing."""
         for path, files in self._paths.items():
             if not has_events(path) and _files_at(path) - files:
-                return f"a new start of the script would erase {os.path.basename(path)!r}"
+                name = os.path.basename(path)
+                if path in self._created:
+                    return (
+                        f"a new start of the script might erase {name!r}; create it before the run"
+                    )
+                return f"a new start of the script would erase {name!r}"
         return None
+
+
+def _is_new_output_directory(path: Path) -> bool:
+    if path.name == "__pycache__" or path.exists():
+        return False
+    return path.is_relative_to(Path.cwd())
 
 
 def _files_at(path: str) -> set[tuple[str, int]]:

@@ -39,3 +39,18 @@ def test_only_later_output_counts(
     table.write_text("loss\n0.9\n")
     erasures.end_setup()
     assert (erasures.describe_loss() is not None) == is_lost
+
+
+@pytest.mark.parametrize("has_existed", [False, True])
+def test_a_new_directory_may_be_erased_by_the_next_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_existed: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    if has_existed:
+        Path("out").mkdir()
+    erasures = Erasures()
+    erasures.audit("os.mkdir", ("out", 0o777, -1))
+    Path("out").mkdir(exist_ok=True)
+    erasures.end_setup()
+    Path("out/best.pt").write_text("weights")
+    assert (erasures.describe_loss() is None) == has_existed
