@@ -11,6 +11,10 @@ from paramserver.scheduler.spares.model import CLEAR_CHANGE, Names, StepCost, St
 
 MAX_NETWORK_FACTOR = 3.0
 """Replicas and congestion can make the network take up to this multiple of its predicted time."""
+MAX_OVERHEAD_SECONDS = 0.02
+"""Up to this much of a worker's compute time may not depend on the size of its share."""
+MAX_EFFICIENCY_GAIN = 1.6
+"""No trial rests on the hope that a larger share is more efficient by more than this factor."""
 
 
 class TimedSubset(NamedTuple):
@@ -49,6 +53,7 @@ class StepEstimates:
     def __init__(self, model: StepModel, timed: Sequence[TimedSubset]) -> None:
         self._model = model
         self._timed = [(one, len(model.hosts(one.names))) for one in timed]
+        self._current = model.predict(timed[0].names)
         self._both = cache(self._estimate)
 
     def longest(self, names: Names) -> float:
@@ -58,6 +63,21 @@ class StepEstimates:
     def shortest(self, names: Names) -> float:
         """Return the optimistic estimate."""
         return min(self._both(names))
+
+    def best_case(self, names: Names) -> float:
+        """Return the step that a trial might show, which is `shortest` except for an untried lone host.
+
+        The model takes a worker's time as proportional to its examples. But a small share uses a device
+        poorly, and competes with the transfers for the processor. For example, two hosts each need
+        21 ms for half of a batch of LeNet, and one alone needs 28 ms for all of it.
+        """
+        seconds = self.shortest(names)
+        if len(self._model.hosts(names)) > 1 or any(hosts == 1 for _, hosts in self._timed):
+            return seconds
+        alone = min(self._model.predict(names).compute, seconds)
+        merged_shares = max(alone / self._current.compute - 1, 0)
+        overhead = merged_shares * min(self._current.compute, MAX_OVERHEAD_SECONDS)
+        return seconds - min(overhead, alone - alone / MAX_EFFICIENCY_GAIN)
 
     def _estimate(self, names: Names) -> tuple[float, float]:
         cost = self._model.predict(names)

@@ -301,7 +301,7 @@ class SparePolicy:
                 return switch
         if not may_try:
             return None
-        names = best_subset(model, pool, in_use, limits, estimates.shortest)
+        names = best_subset(model, pool, in_use, limits, estimates.best_case)
         return self._weigh(names, "possible", situation, estimates)
 
     def _recovered(self, situation: Situation) -> Names:
@@ -324,7 +324,7 @@ class SparePolicy:
         if names == in_use or not situation.limits.allow(model, names):
             return None
         before = estimates.longest(in_use)
-        after = estimates.longest(names) if motive == "likely" else estimates.shortest(names)
+        after = estimates.longest(names) if motive == "likely" else estimates.best_case(names)
         needed = _needed_gain(model, in_use, names, motive)
         if motive == "possible" and not in_use <= names:
             needed = max(needed, MIN_POSSIBLE_GAIN)
