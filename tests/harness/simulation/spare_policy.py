@@ -45,6 +45,7 @@ class Physics:
         megabytes: The size of a gradient.
         optimizer: The work that each worker repeats in every step, as a fraction of ``work``.
         validation: The same for validations, averaged over the steps.
+        overhead: The seconds that computing a share takes beside its examples.
         overlap: The fraction of the shorter of computing and sending that the other hides.
         traffic: The bytes sent, as a multiple of ring all-reduce's.
         frame: The CPU seconds per step for each other worker.
@@ -58,6 +59,7 @@ class Physics:
     megabytes: float = 2.7
     optimizer: float = 0.002
     validation: float = 0.0
+    overhead: float = 0.0
     overlap: float = 0.3
     traffic: float = 1.2
     frame: float = 0.0001
@@ -69,6 +71,7 @@ class Physics:
     def step(self, boxes: Collection[Box]) -> float:
         """Return the mean seconds of a step on these hosts."""
         compute = self.work / sum(box.workers / box.slowness for box in boxes)
+        compute += self.overhead
         fixed = self.work * (self.optimizer + self.validation) * max(box.slowness for box in boxes)
         own = compute + fixed + self.frame * (sum(box.workers for box in boxes) - 1)
         count = len(boxes)
@@ -157,11 +160,12 @@ class PolicyWorld:
 
     def _measure(self) -> StepModel:
         physics = self.physics
+        shares = sum(box.workers for box in self.boxes) - len(self.spares)
         for host, box in enumerate(self.boxes):
             work = physics.work * box.slowness
             for name in self._in_use(host):
                 speed = Speed(
-                    self._noisy(work / EXAMPLES),
+                    self._noisy((work + shares * physics.overhead) / EXAMPLES),
                     fixed=self._noisy(work * physics.optimizer),
                     periodic=self._noisy(work * physics.validation),
                 )

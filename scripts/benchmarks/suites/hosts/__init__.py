@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
@@ -29,6 +30,11 @@ MAX_BYTES = 1.25
 """The busiest host should send at most this multiple of the bytes of ring all-reduce."""
 
 
+def _first_hosts(setup: Setup, count: int) -> Setup:
+    """Return the run of a user who has chosen the first ``count`` remote hosts."""
+    return replace(setup, speeds=setup.speeds[:count], laptop=None, keeps_all=True)
+
+
 @dataclass(frozen=True)
 class Comparisons:
     """The suite's comparisons. Each measures and reports those of its rows that are selected."""
@@ -48,9 +54,7 @@ class Comparisons:
             return await run.measure(warmup)
 
     async def _started_on(self, setup: Setup, hosts: int) -> StepCosts:
-        """Measure a run whose user has chosen the first remote ``hosts``."""
-        chosen = replace(setup, speeds=setup.speeds[:hosts], laptop=None, keeps_all=True)
-        return await self._steady(chosen)
+        return await self._steady(_first_hosts(setup, hosts))
 
     def _add(
         self,
@@ -69,15 +73,24 @@ class Comparisons:
         )
 
     async def second_host(self, name: str, setup: Setup) -> None:
-        """Compare the default run on two hosts with the best choice that it may make."""
+        """Compare the default run on two hosts with the best choice that it may make.
+
+        The settled run and the run on one host are timed side by side. Each needs at most one core,
+        whose speed can drift by a quarter from one minute to the next.
+        """
         if not self._selects(name):
             return
-        runs = {
-            "ours": partial(self._steady, setup, SETTLING),
-            "one host": partial(self._started_on, setup, 1),
-            "both hosts": partial(self._steady, replace(setup, keeps_all=True), BALANCING),
-        }
-        costs = await alternate(self.reporter, runs, self._rounds)
+        costs: dict[str, list[StepCosts]] = {"ours": [], "one host": []}
+        async with training(replace(setup, keeps_all=True), self.settings) as both:
+            costs["both hosts"] = [await both.measure(BALANCING)] * self._rounds
+        async with training(setup, self.settings) as ours:
+            await asyncio.sleep(SETTLING.seconds)
+            self.reporter.note(f"{name}: (seconds, workers in use): {ours.worker_changes()}")
+            async with training(_first_hosts(setup, 1), self.settings) as alone:
+                for _ in range(self._rounds):
+                    pair = await asyncio.gather(ours.measure(), alone.measure())
+                    costs["ours"].append(pair[0])
+                    costs["one host"].append(pair[1])
         seconds = {side: median(one.seconds for one in costs[side]) for side in costs}
         gain = seconds["both hosts"] / seconds["one host"]
         self.reporter.note(f"{name}: one host is {gain:.2f} times as fast as both")

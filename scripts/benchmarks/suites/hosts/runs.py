@@ -138,9 +138,11 @@ class Training:
         seconds = slope(events, "time", "step")
         megabytes = slope(events, "sent", "step") / 1e6
         cpu_seconds = cpu_load * seconds / len(self.hosts)
-        return StepCosts(seconds, megabytes, cpu_seconds, self._worker_changes(start))
+        return StepCosts(seconds, megabytes, cpu_seconds, self.worker_changes(start))
 
-    def _worker_changes(self, since: float) -> list[tuple[int, int]]:
+    def worker_changes(self, since: float | None = None) -> list[tuple[int, int]]:
+        """Return `StepCosts.workers` from the Unix time ``since``, or from the first step."""
+        since = since or self._progress(0)[0]["time"]
         changes: list[tuple[int, int]] = []
         for event in self._progress(since):
             count = event.get("workers", len(self.hosts))

@@ -18,6 +18,7 @@ LENET = Physics(work=0.01, megabytes=1.7)
 
 HARMED = {
     "second host": (LENET, [GOOD] * 2),
+    "small shares": (replace(LENET, work=0.004, overhead=0.018), [GOOD] * 2),
     "laptop": (Physics(megabytes=0.5, validation=0.07), [LAPTOP, GOOD]),
     "slow link": (Physics(), [GOOD, SLOW_LINK, GOOD, GOOD]),
     "round trips": (Physics(work=0.02, megabytes=0.01), [GOOD] * 4 + [DISTANT] * 2),
@@ -79,8 +80,8 @@ def test_one_host_is_not_worth_a_small_gain() -> None:
     physics = replace(LENET, work=0.022)
     assert 1.1 < physics.step([GOOD] * 2) / physics.step([GOOD]) < 1.25
     world = PolicyWorld(replace(physics, noise=0.02), [GOOD] * 2)
-    world.advance(120)
-    assert not world.switches
+    world.advance(3600)
+    assert [switch.motive for _, switch in world.switches] == ["possible", "undo"]
 
 
 @pytest.mark.parametrize(
