@@ -183,8 +183,12 @@ def test_link_that_only_two_shards_use_is_named(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
         lab.fabric.silent |= {("peer-1", "peer-2"), ("peer-2", "peer-1")}
         training = await lab.train(tmp_path)
-        (message,) = await lab.all_report(("peer_unreachable", ["peer-2"]))
-        assert " from peer-1;" in message
+        # Replication needs one direction, and the measurement of the links tries both.
+        first, second = await lab.all_report(
+            ("peer_unreachable", ["peer-1"]), ("peer_unreachable", ["peer-2"])
+        )
+        assert " from peer-2;" in first
+        assert " from peer-1;" in second
         assert not training.done()
 
     simulate([WORKER, SHARD, SHARD], scenario)

@@ -199,7 +199,9 @@ async def run(settings: Settings, reporter: Reporter) -> None:
         await compare.slow_link(kind)
         await compare.one_lost(kind)
         for hosts, megabytes in [*itertools.product((4, 8, 16), (1, 3, 50)), (32, 3)]:
-            setup = Setup(kind, (1,) * hosts, megabytes, seconds=0.25 * hosts)
+            # Equal devices must seem equal, although all hosts' transfers compete for the same cores.
+            wait = hosts * (0.06 + 0.004 * megabytes)
+            setup = Setup(kind, (1,) * hosts, megabytes, seconds=hosts * wait)
             await compare.traffic(f"bytes/{megabytes}MB/{hosts}-hosts/{kind}", setup)
         joined = Setup(kind, (1,) * 12, megabytes=3, seconds=3.0, late=10)
         await compare.traffic(f"bytes/3MB/ten-join-two/{kind}", joined)

@@ -29,6 +29,8 @@ Kind = Literal["builtin", "script", "lenet", "ddp"]
 BATCH_SIZE = 672
 """A batch that 2, 3, 4, 7, 8, 12, 16 and 32 hosts divide."""
 STEPS_PER_EPOCH = 200
+MAX_RESPONSIVE_HOSTS = 8
+"""More hosts can keep each other off the shared cores for seconds, which would look like failures."""
 GIGABIT = Link(1e9)
 WINDOW = Period(10.0, 10)
 WARMUP = Period(3.0, 5)
@@ -177,6 +179,8 @@ def _arguments(
 ) -> list[str]:
     """Write the files of a run to the user's project, and return its command."""
     options = machines.ssh_options(hosts)
+    if len(hosts) > MAX_RESPONSIVE_HOSTS:
+        options.append("--set=cluster.failure_timeout=10")
     if setup.keeps_all and setup.late:  # with --peers, the start would wait for all hosts
         options.append(f"--set=cluster.min_in_use={len(hosts)}")
     elif setup.keeps_all:
