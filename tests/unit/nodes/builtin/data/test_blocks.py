@@ -252,6 +252,8 @@ def test_large_arrays_are_prepared_in_bounded_memory(
         save(tmp_path / f"{name}.npz", x=x, y=np.arange(2000) % 2)
     expected = load_dataset(DataConfig(path=tmp_path / "read.npz"))
     monkeypatch.setattr(decompression, "MAX_READ_BYTES", 1 << 16)
+    # pathlib interns names, and Python now and then reallocates its table of those, which takes 8 MB.
+    monkeypatch.setattr("sys.intern", str)
     tracemalloc.start()
     try:
         data = load_dataset(DataConfig(path=tmp_path / "mapped.npz"))
