@@ -124,7 +124,8 @@ class RunningStatistics:
         sizes = on_host([len(tensor) for tensor in self._statistics("running_mean")])
         momenta = on_host([torch.nan if m.momentum is None else m.momentum for m in self._layers])
         uncounted = [not internals.is_batch_norm(m) for m in self._layers]
-        current, seen = before, counts
+        current = before
+        seen = counts
         for *after, new_counts in ([vector.cpu() for vector in result] for result in results):
             calls = new_counts - counts
             decay = (1 - momenta) ** (calls + on_host(uncounted))  # InstanceNorm does not count
