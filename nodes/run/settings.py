@@ -63,7 +63,8 @@ class CheckpointConfig(Section):
             the run can fall back if the newest is damaged.
         keep_versions: With `--follow`, the number of most recent versions to retain.
         keep_days: With `--follow`, the last version of this many earlier days (UTC) is retained too,
-            so that a bad day can be undone however many files it had. Only days with a version count.
+            as are those before the latest bursts of files, so that a bad day can be undone however many
+            files it had. Only days with a version count.
         upload_timeout: With an output in an object store, the seconds without progress after which
             the final upload is given up. The files then stay on the driver's disk.
     """

@@ -21,6 +21,7 @@ from nodes.builtin.data.following.file_log import (
     FileLog,
     FileRecord,
     RollbackRecord,
+    select_files,
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
 from nodes.builtin.data.following.reading import (
@@ -35,7 +36,7 @@ from nodes.builtin.driver.task import merge_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
 from nodes.run import Cache
-from paramserver.base import content_hash, did_you_mean, echo, join_first
+from paramserver.base import content_hash, echo, join_first
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
 from paramserver.errors import StorageFailed, UserError
 from paramserver.training import NewFile
@@ -256,21 +257,23 @@ class FileFeed:
         """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`.
 
         Raises:
-            UserError: An excluded file is unknown or was not recorded after ``position``, or a file
+            UserError: An excluded file or folder is unknown or was learned by ``position``, or a file
                 that would be learned again has changed or is gone. Nothing was recorded.
         """
         log = self._log
         log.load(position)
-        for name in exclude:
-            if name not in log.positions:
-                hint = did_you_mean(name, log.positions)
-                raise UserError(f"--exclude {name}: the run has read no such file{hint}")
-            if log.positions[name] <= position:
-                advice = "choose an earlier one" if log.positions[name] else "start a new run"
+        # A folder includes the files that the run has yet to read, since it may be within a bad day.
+        excluded = select_files(exclude, {*log.positions, *self._folder.list()}, "--exclude")
+        for name in excluded:
+            at = log.positions.get(name, log.length)
+            if at <= position and log.is_learnable(at):
+                advice = "choose an earlier one" if at else "start a new run"
                 raise UserError(
                     f"--exclude {name}: that version is already past this file: {advice}"
                 )
-        skipped, lost, retried = log.excluded.union(exclude), [], []
+        skipped = log.excluded.union(excluded)
+        lost = []
+        retried = []
         for at, file in log.files.items():
             if at <= position or file.name in skipped or file.problem is not None:
                 continue
@@ -283,7 +286,7 @@ class FileFeed:
                 f"the rollback must learn files of {self._root} again that have changed or are gone: "
                 f"{join_first(lost)}: put them back, or name each with --exclude"
             )
-        while not log.append(RollbackRecord(tuple(exclude), tuple(retried))):
+        while not log.append(RollbackRecord(tuple(excluded), tuple(retried))):
             continue  # each failure has read a record of another process
 
 

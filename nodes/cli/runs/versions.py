@@ -71,7 +71,10 @@ def rollback(
     to: Annotated[int, typer.Option("--to", metavar="N", help="The version to return to.")],
     exclude: Annotated[
         list[str] | None,
-        typer.Option("--exclude", metavar="FILE", help="Never learn this file again. Repeatable."),
+        typer.Option(
+            metavar="PATH",
+            help="Never learn this file, or the files now in this folder. Repeatable.",
+        ),
     ] = None,
     timeout: Annotated[
         float, typer.Option(min=0, help="Seconds to wait for a run in progress to end its file.")
@@ -85,6 +88,7 @@ def rollback(
 
     Examples:
         paramserver runs rollback clicks --to 41 --exclude events/day-42.csv
+        paramserver runs rollback clicks --to 41 --exclude events/dt=2026-03-02
     """
     from nodes.builtin import FileFeed, name_in, save_recipe_model, stored_recipe
     from paramserver.training import roll_back

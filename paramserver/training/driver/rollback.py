@@ -75,7 +75,7 @@ def roll_back(
     Args:
         run: The directory or URL of a follow run, which may be running or stopped.
         to: The version to return to.
-        exclude: The names of later files that must not be learned again.
+        exclude: The names of later files, or of their folders, that must not be learned again.
         rewind: Prepares the file log for learning the later files again; see `Feed.rewind`. It is
             called only if the run is stopped, because a running driver does that itself.
         export: Called only if the run is stopped, to replace its model file.

@@ -15,7 +15,9 @@ cannot commit a version, because the log of the checkpoints fences it.
 
 from __future__ import annotations
 
+import posixpath
 import re
+from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -23,9 +25,9 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from nodes.builtin.data.following.folder import FileStamp
-from paramserver.base import StoredFormat
+from paramserver.base import StoredFormat, did_you_mean
 from paramserver.checkpoint import open_directory
-from paramserver.errors import BadCheckpoint
+from paramserver.errors import BadCheckpoint, UserError
 
 FORMAT = StoredFormat("paramserver-file-log", version=2, oldest=2)
 FILE_LOG_DIR, SAMPLE_FILE = "file-log", "sample"
@@ -118,7 +120,10 @@ class FileLog:
         If another writer has appended first, this object reads that writer's record, and returns
         False.
         """
-        created = self.directory.create(_key(self.length), _encode(record))
+        content = _encode(record)
+        if len(content) > MAX_RECORD_BYTES:  # the log could never be read again
+            raise UserError("too many files for one record of the file log: name fewer at a time")
+        created = self.directory.create(_key(self.length), content)
         winner = record if created else self._read(self.length)
         if winner is None:
             raise self._damaged(self.length, "no such file")
@@ -163,6 +168,27 @@ class FileLog:
             f"{self.directory.location}/{_key(position)} is damaged ({reason}), so the run cannot "
             "tell which files it has learned: put back a copy, or start a new run with model.weights"
         )
+
+
+def select_files(paths: Iterable[str], names: Collection[str], option: str) -> list[str]:
+    """Return those of the files ``names`` that a user has given in ``paths``, by name or by folder.
+
+    Raises:
+        UserError: A path matches no file. The message names the command's ``option``.
+    """
+    files_at: dict[str, list[str]] = {}
+    for name in names:
+        path = name
+        while path:
+            files_at.setdefault(path, []).append(name)
+            path = path.rpartition("/")[0]
+    selected: set[str] = set()
+    for path in map(posixpath.normpath, paths):
+        if path not in files_at:
+            hint = did_you_mean(path, files_at)
+            raise UserError(f"{option} {path}: the run has no such file or folder{hint}")
+        selected.update(files_at[path])
+    return sorted(selected)
 
 
 def _key(position: int) -> str:

@@ -213,6 +213,20 @@ def test_a_learned_file_that_changes_is_neither_learned_nor_skipped(events: Path
     assert (drain(feed), feed.quarantined()) == (["1.csv"], (0, None))
 
 
+def test_an_excluded_folder_covers_its_unread_files_but_not_later_ones(events: Path) -> None:
+    feed = start(events)
+    for seed, name in enumerate(["day=1/a.csv", "day=1/b/c.csv", "day=10/a.csv"], 1):
+        deliver(events, name, clicks(seed))
+    drain(feed)
+    with pytest.raises(UserError, match=r"day=1/a\.csv.*already"):
+        feed.rewind(1, ["day=1"])
+    (events / "day=1/a.csv").unlink()
+    deliver(events, "day=1/unread.csv", clicks(4))
+    feed.rewind(0, ["day=1/"])
+    deliver(events, "day=1/written-again.csv", clicks(5))
+    assert drain(feed) == ["day=10/a.csv", "day=1/written-again.csv"]
+
+
 def test_a_renamed_or_linked_file_is_not_learned_again(events: Path) -> None:
     feed = start(events)
     for day in (1, 2):

@@ -205,7 +205,7 @@ async def test_a_damaged_full_copy_falls_back_to_the_other_chain(
 
 async def test_the_last_versions_of_earlier_days_stay(trainer: Trainer) -> None:
     trainer.keep, versions = Retention(2, versions=3, days=2), []
-    for day in 1, 2, 2, 5, 9, 9, 9, 9, 9:
+    for day in 2, 2, 2, 5, 9, 9, 9, 9, 9:
         with mock.patch("time.time", return_value=float(day * SECONDS_PER_DAY)):
             versions.append(await trainer.learn())
     assert trainer.numbers() == [9, 8, 7, 5, 4, 3]
