@@ -1091,7 +1091,7 @@ class VersionDone(NamedTuple):
 
 @message(3038)
 class FeedStatus(RequestMessage[Ack]):
-    """Tell a follow run's scheduler the newest version, the quarantined files and any I/O error.
+    """Tell a follow run's scheduler the newest version and the problems with its files.
 
     The driver sends this, and the scheduler shows it in the run's status; see `FollowDocument`.
     """
@@ -1102,6 +1102,7 @@ class FeedStatus(RequestMessage[Ack]):
     quarantined: Increment
     last_quarantined: str | None
     error: str | None
+    warnings: dict[str, str]
 
 
 @message(3039)

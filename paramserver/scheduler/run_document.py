@@ -330,6 +330,7 @@ class FollowDocument(TypedDict):
         quarantined: The number of files that were set aside.
         last_quarantined: The name of the last of them, and the reason.
         error: The I/O error that holds the run up, while the driver retries.
+        warnings: The other problems with the files: a message for each kind of health problem.
     """
 
     version: int | None
@@ -339,6 +340,7 @@ class FollowDocument(TypedDict):
     quarantined: int
     last_quarantined: str | None
     error: str | None
+    warnings: dict[str, str]
 
 
 EvictionCause = Literal[

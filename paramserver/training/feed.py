@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from paramserver.cluster.messages import ProblemKind
+
 
 class NewFile(NamedTuple):
     """A file that is ready to be learned.
@@ -57,6 +59,9 @@ class Feed(Protocol):
 
     def quarantined(self) -> tuple[int, str | None]:
         """Return the number of files that were set aside, and the name and reason of the last one."""
+
+    def warnings(self) -> Mapping[ProblemKind, str]:
+        """Return a short message for each other kind of problem that health should report now."""
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
         """Prepare to learn the files after ``position`` again, except for those in ``exclude``.

@@ -38,6 +38,7 @@ from nodes.errors import DataError
 from nodes.run import Cache
 from paramserver.base import content_hash, echo, join_first
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
+from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import StorageFailed, UserError
 from paramserver.training import NewFile
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
@@ -252,6 +253,11 @@ class FileFeed:
             if is_there and name not in log.excluded:
                 count, last = count + 1, _printable(f"{name}: {problem}")
         return count, last
+
+    def warnings(self) -> dict[ProblemKind, str]:
+        """Return the other problems with the files; see `Feed.warnings`."""
+        warnings: dict[ProblemKind, str] = {}
+        return {kind: _printable(text) for kind, text in warnings.items()}
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
         """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`.

@@ -27,6 +27,7 @@ from paramserver.base import (
 )
 from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, MemberInfo
 from paramserver.cluster.messages import (
+    PROBLEM_KINDS,
     GetHealth,
     GetHealthReply,
     LinkUsage,
@@ -300,7 +301,9 @@ def _follow_problems(run: str, follow: FollowDocument) -> list[Problem]:
         problems.append(
             _problem("bad_input", f"run {run}: {files} quarantined, most recently {last}")
         )
-    return problems
+    warnings = follow["warnings"]
+    kinds = [kind for kind in PROBLEM_KINDS if kind in warnings]
+    return problems + [_problem(kind, f"run {run}: {warnings[kind]}") for kind in kinds]
 
 
 def _problem(kind: ProblemKind, message: str) -> Problem:

@@ -27,6 +27,7 @@ class FollowState:
         quarantined: The number of files that were set aside.
         last_quarantined: The name of the last of them, and the reason.
         error: Why the driver cannot go on at the moment.
+        warnings: A message for each other kind of health problem.
     """
 
     files: Count = 0
@@ -36,6 +37,7 @@ class FollowState:
     quarantined: Count = 0
     last_quarantined: str | None = None
     error: str | None = None
+    warnings: dict[str, str] = field(default_factory=dict)
 
     def dump(self, file: DataFile | None) -> FollowDocument:
         """Return the status of the run while it learns `file`, or waits for one."""
@@ -47,4 +49,5 @@ class FollowState:
             "quarantined": self.quarantined,
             "last_quarantined": self.last_quarantined,
             "error": self.error,
+            "warnings": dict(self.warnings),
         }

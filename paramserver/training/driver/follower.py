@@ -86,6 +86,7 @@ class Follower:
         self._changes = Notifier()
         self._file: NewFile | None = None
         self._quarantined: tuple[int, str | None] = 0, None
+        self._warnings: dict[str, str] = {}
         self._reported: FeedStatus | None = None
         self._call: asyncio.Future[Any] | None = None
 
@@ -187,6 +188,8 @@ class Follower:
             raise Rewound
         file = await self._blocking(self._feed.next_file, self.newest.version.position)
         self._quarantined = await self._blocking(self._feed.quarantined)
+        warnings = await self._blocking(self._feed.warnings)
+        self._warnings = {kind: escape_controls(text) for kind, text in warnings.items()}
         return file
 
     def _delete_model(self, _: Checkpoint) -> None:
@@ -242,7 +245,9 @@ class Follower:
             done = VersionDone(
                 version.number, name, version.score, version.restored_from, str(path.absolute())
             )
-        status = FeedStatus(self._spec.name, self._spec.attempt, done, *self._quarantined, error)
+        status = FeedStatus(
+            self._spec.name, self._spec.attempt, done, *self._quarantined, error, self._warnings
+        )
         if status != self._reported:
             await self._send(status)
             self._reported = status

@@ -25,6 +25,7 @@ from paramserver.checkpoint import (
     VersionReader,
     open_log,
 )
+from paramserver.cluster.messages import ProblemKind
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
@@ -152,6 +153,10 @@ class MemoryFeed:
     def quarantined(self) -> tuple[int, str | None]:
         """See `Feed.quarantined`."""
         return len(self._bad), self._bad[-1].name if self._bad else None
+
+    def warnings(self) -> dict[ProblemKind, str]:
+        """See `Feed.warnings`."""
+        return {}
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
         """See `Feed.rewind`. During an outage, it fails halfway."""

@@ -5,5 +5,6 @@ This is the data of ``paramserver train --follow``. `nodes.builtin.driver.feed` 
     config     the recipe's `follow` section
     folder     lists and reads the files, and decides when one is finished
     file_log   records the order of the files before they are learned
+    partitions tells the folders that are features from those that only order the files
     reading    fits the preprocessing to the first file, and applies it to every file
 """

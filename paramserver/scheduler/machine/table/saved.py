@@ -114,6 +114,7 @@ class SavedFollow:
     quarantined: Count
     last_quarantined: str | None
     error: str | None
+    warnings: dict[str, str]
 
     @classmethod
     def of(cls, state: FollowState) -> Self:
@@ -126,6 +127,7 @@ class SavedFollow:
             quarantined=state.quarantined,
             last_quarantined=state.last_quarantined,
             error=state.error,
+            warnings=state.warnings,
         )
 
     def restore(self) -> FollowState:
@@ -138,6 +140,7 @@ class SavedFollow:
             quarantined=self.quarantined,
             last_quarantined=self.last_quarantined,
             error=self.error,
+            warnings=dict(self.warnings),
         )
 
 
