@@ -20,7 +20,7 @@ from pydantic import (
 
 from paramserver.base import StoredFormat
 from paramserver.checkpoint.messages import FileName, StoredSlice
-from paramserver.cluster.messages import Folder
+from paramserver.cluster.messages import CleanShutdown, Folder
 from paramserver.config import FrozenModel, StoredRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.rpc import Count, Seconds
@@ -109,6 +109,8 @@ class Manifest(FrozenModel):
             `paramserver.checkpoint.runs.chains`.
         parent: The folder of the previous checkpoint, if every slice has an increment since that one.
         version: Its record, if the checkpoint is a version.
+        shutdowns: If a versioned table was saved for a shutdown, its latest clean shutdowns in a row,
+            with this one last. They tell its clients that they can go on after the restart.
     """
 
     table: Annotated[str, Field(min_length=1, max_length=200)]
@@ -123,6 +125,7 @@ class Manifest(FrozenModel):
     chain: tuple[Folder, ...] = ()
     parent: Folder | None = None
     version: Version | None = None
+    shutdowns: tuple[CleanShutdown, ...] = ()
 
     @model_validator(mode="after")
     def _check(self) -> Self:

@@ -20,7 +20,7 @@ from paramserver.errors import InvalidDocument, ParamserverError
 log = logging.getLogger(__name__)
 
 FILE = "map.json"
-FORMAT = StoredFormat("paramserver-map", version=3, oldest=3)
+FORMAT = StoredFormat("paramserver-map", version=4, oldest=3)
 MAX_BYTES = 1 << 20
 
 

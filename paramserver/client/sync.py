@@ -230,7 +230,7 @@ class SyncTable(_SyncHandle[TableClient]):
 
         See `TableClient.publish` for the guarantees and errors.
         """
-        return self._client.call(self._table.publish(_to_host(self.name, weights)))
+        return self._client.call(self._table.publish(_to_host(self.name, weights, exact=True)))
 
     def pull_version(self) -> PublishedVersion:
         """Pull the newest version of a versioned table; see `TableClient.pull_version`."""
@@ -489,7 +489,7 @@ class SyncClient:
             NotReady: The cluster has no shard, or had no leader within the timeout.
             TableExists: The table exists and ``exist_ok`` is false, or its specification differs.
         """
-        on_host = _to_host(name, initial)
+        on_host = _to_host(name, initial, exact=versioned)
         creation = self._client.create_table(
             name,
             on_host,
@@ -549,13 +549,13 @@ class SyncClient:
         self.call(self._client.drop_table(name))
 
 
-def _to_host(table: str, value: object) -> object:
+def _to_host(table: str, value: object, *, exact: bool = False) -> object:
     """Convert the tensors in ``value`` to NumPy arrays in host memory.
 
     This must run in the caller's thread, because that thread's GPU stream may still be computing
     them.
     """
-    return assemble(*split_value(table, value))
+    return assemble(*split_value(table, value, exact=exact))
 
 
 def connect_sync(

@@ -13,7 +13,7 @@ from pydantic import (
 )
 
 from paramserver.base import ChainOwner, PeerId
-from paramserver.cluster.messages import RandomId
+from paramserver.cluster.messages import CleanShutdown, RandomId
 from paramserver.config import (
     FOLDER_PATTERN,
     MAX_SAFE_INTEGER,
@@ -140,6 +140,7 @@ class TableStorage(FrozenModel):
             first checkpoint, the time of the table's creation.
         restoring: The name of the manifest that is being restored. It is cleared once all slices are
             known to be loaded.
+        shutdowns: Those of the manifest from which the table was restored.
     """
 
     identity: str
@@ -147,6 +148,12 @@ class TableStorage(FrozenModel):
     segment: Annotated[int, Field(ge=0, le=MAX_SAFE_INTEGER)] = 0
     checkpointed: float
     restoring: str | None = None
+    shutdowns: tuple[CleanShutdown, ...] = ()
+
+    @property
+    def last_writer(self) -> int:
+        """The token of a versioned table's writer before a clean restart, or else 0."""
+        return self.shutdowns[-1].writer if self.shutdowns else 0
 
     def age(self, now: float) -> float:
         """Return the age in seconds of the table's newest checkpoint at the Unix time ``now``."""

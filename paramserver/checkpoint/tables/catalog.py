@@ -67,7 +67,7 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
             errors.append(str(with_advice(error, log)))
             continue
         found = listing.next.segment, str(newest), manifest.time, manifest.shards, spec
-        tables.append(StoredTable(manifest.table, folder, *found))
+        tables.append(StoredTable(manifest.table, folder, *found, manifest.shutdowns))
     return tables, errors
 
 

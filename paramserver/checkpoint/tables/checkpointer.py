@@ -25,11 +25,11 @@ from paramserver.checkpoint.manifest import Manifest
 from paramserver.checkpoint.messages import ReportCheckpoints, StoredSlice, WriteSlices
 from paramserver.checkpoint.slices.primaries import Primaries
 from paramserver.cluster import ClusterMap, MapView
-from paramserver.cluster.messages import Problem
+from paramserver.cluster.messages import CleanShutdown, Problem
 from paramserver.errors import Moved, NotReady, ParamserverError, StorageFailed
 from paramserver.rpc import ConnectionPool, Request, Response, collect_handlers, handles
 from paramserver.shard import SliceStore, can_pin_previous
-from paramserver.shard.messages import CheckpointStatus, CheckpointTable
+from paramserver.shard.messages import COMMIT_SLICE, CheckpointStatus, CheckpointTable
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,8 @@ MAX_EXACT_FAILURES = 5
 QUIET_FAILURES = 3
 """This many failures in a row cause no warning, because failovers and restores cause a few."""
 MAX_ABANDONED = 16
+MAX_SHUTDOWNS = 8
+"""The number of clean restarts that an idle handle of a versioned table outlasts."""
 
 
 @dataclass(slots=True)
@@ -198,7 +200,7 @@ class TableCheckpointer:
             if self._schedules.get(name) is not schedule:
                 raise Moved(f"{self.me.name} no longer checkpoints table {name!r}")
             checkpoint = _Checkpoint(
-                self.pool, self.calls, self.view.map, name, leaving, self.timeout
+                self.pool, self.calls, self.store, self.view.map, name, leaving, self.timeout
             )
             await checkpoint.take(schedule, f"{self._id:x}-{schedule.started}", taken)
         except ParamserverError as error:
@@ -238,12 +240,14 @@ class _Checkpoint:
         self,
         pool: ConnectionPool,
         calls: StorageCalls,
+        store: SliceStore,
         cluster_map: ClusterMap,
         name: str,
         leaving: PeerId | None,
         timeout: float,
     ) -> None:
         self._calls = calls
+        self._store = store
         self._name = name
         self._leaving = leaving
         self._primaries = Primaries(pool, cluster_map, name, timeout)
@@ -268,7 +272,12 @@ class _Checkpoint:
             if self._leaving is None:
                 await primaries.reserve()
             updates = await self._pin()
-            if previous is None or updates != [file.updates for file in previous.slices]:
+            shutdowns = self._shutdowns(max(updates))
+            if (
+                previous is None
+                or updates != [file.updates for file in previous.slices]
+                or (shutdowns and shutdowns != previous.shutdowns)
+            ):
                 files = await self._write(stored, schedule, max(updates))
                 manifest = Manifest(
                     table=self._name,
@@ -278,6 +287,7 @@ class _Checkpoint:
                     shards=len(primaries.replicas),
                     folder=self._id,
                     slices=tuple(files),
+                    shutdowns=shutdowns,
                 )
                 await run(stored.commit, position, manifest)
                 schedule.abandoned.clear()
@@ -289,6 +299,18 @@ class _Checkpoint:
                 await run(stored.abandon, [*schedule.abandoned])
             raise
         await primaries.end(self._id, self._leaving)
+
+    def _shutdowns(self, version: int) -> tuple[CleanShutdown, ...]:
+        """Return `Manifest.shutdowns`, once the table is pinned at ``version``."""
+        entry = self._entry
+        if self._leaving is None or entry.storage is None or not entry.spec.is_versioned:
+            return ()
+        table = self._store.tables.get(self._name)
+        if table is None or COMMIT_SLICE not in table.slices:
+            raise Moved(f"the first slice of table {self._name!r} has moved")
+        writer = table.slices[COMMIT_SLICE].vectors.owner or entry.storage.last_writer
+        shutdown = CleanShutdown(entry.attempt, version, writer)
+        return (*entry.storage.shutdowns, shutdown)[-MAX_SHUTDOWNS:]
 
     async def _pin(self) -> list[int]:
         """Pin the table's slices, and return their update counts.

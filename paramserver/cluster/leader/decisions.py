@@ -175,7 +175,7 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
 
 def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     """Flatten a table spec, its optimizer settings, array shapes and sparse tables into one dict."""
-    values = spec.model_dump(mode="json", exclude={"size", "shapes"})
+    values = spec.model_dump(mode="json", exclude={"size", "shapes", "dtypes"})
     optimizer = {f"optimizer.{key}": value for key, value in values.pop("optimizer").items()}
     rows: dict[str, object] = {}
     for name, table in values.pop("rows").items():
@@ -184,6 +184,8 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
     arrays = {
         f"shape of {path}" if path else "shape": [*shape] for path, shape in spec.arrays.items()
     }
+    if spec.is_versioned:
+        values |= {f"dtype of {one.path or 'the array'}": one.dtype for one in spec.layout}
     return {**arrays, **rows, **values, **optimizer}
 
 

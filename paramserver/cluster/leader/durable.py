@@ -201,6 +201,7 @@ def restore_tables(
             segment=segment,
             checkpointed=table.time,
             restoring=table.manifest,
+            shutdowns=table.shutdowns,
         )
         cluster_map = _with_storage(cluster_map, {name: storage})
     if complete and cluster_map.restored != identity:

@@ -23,11 +23,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from paramserver.base import Floats
+from paramserver.config import find_nan
 from paramserver.errors import Fenced, NonFinite, Rejected
 from paramserver.shard.messages import COMMIT_SLICE, WRITER_IDS, ClaimTable, WriteVersion
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, record_vectors
-from paramserver_kernels.engine.magnitude import is_finite
 
 
 def next_version(slice_: Slice) -> int:
@@ -40,6 +40,7 @@ def claim_table(table: ShardTable, slice_: Slice, message: ClaimTable) -> None:
     if message.if_empty and slice_.current is not None:
         return
     if message.token // WRITER_IDS == slice_.vectors.owner // WRITER_IDS + 1:
+        table.raise_if_paused(slice_.n)  # the last checkpoint names the writer
         _record_writer(table, slice_, message.token, 0)
 
 
@@ -56,17 +57,18 @@ def write_version(
 
     Raises:
         Fenced: Another writer has claimed the table.
-        NonFinite: ``values`` contains NaN or infinity.
+        NonFinite: ``values`` contains NaN.
         NotReady: The shards are shutting down, or this one is out of memory.
         Rejected: The version is not the next one.
     """
-    if not is_finite(values):
-        raise NonFinite(f"a version of table {table.name!r} contains NaN or infinity")
     parts, start = [], 0
     for slice_ in slices:
+        words = values[start : start + slice_.size]
+        if find_nan(table.spec.layout, words, table.bounds[slice_.index]) is not None:
+            raise NonFinite(f"a version of table {table.name!r} contains NaN")
         if _is_new(slice_, message):
             table.raise_if_paused(slice_.n)
-            parts.append((slice_, table.buffers.copy(values[start : start + slice_.size])))
+            parts.append((slice_, table.buffers.copy(words)))
         start += slice_.size
     for slice_, array in parts:
         _store(slice_, array, message.version)
