@@ -99,6 +99,7 @@ nav:
           - reference/errors.md
       - reference/drift.md
       - reference/files.md
+      - reference/followed-sources.md
       - reference/script-state.md
       - reference/script-checks.md
       - reference/events.md

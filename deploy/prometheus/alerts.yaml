@@ -116,6 +116,14 @@ groups:
           summary: A follow run cannot read its files or commit a version.
           description: "`paramserver status` shows the error."
 
+      - alert: ParamserverRewrittenInput
+        expr: max by (job) (paramserver_health_problems{kind="rewritten_input"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Rows that a follow run has learned were replaced, updated or deleted.
+          description: "`paramserver status` names the file or the table's version."
+
       - alert: ParamserverBadInput
         expr: max by (job) (paramserver_health_problems{kind="bad_input"}) > 0
         for: 10m

@@ -64,6 +64,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="checkpoint_failed", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="rewritten_input", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="bad_input", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="follow_stalled", peer=""}'
@@ -105,6 +107,14 @@ tests:
             exp_annotations:
               summary: "A follow run cannot read its files or commit a version."
               description: "`paramserver status` shows the error."
+      - { eval_time: 29m, alertname: ParamserverRewrittenInput }
+      - eval_time: 30m
+        alertname: ParamserverRewrittenInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "Rows that a follow run has learned were replaced, updated or deleted."
+              description: "`paramserver status` names the file or the table's version."
       - { eval_time: 29m, alertname: ParamserverBadInput }
       - eval_time: 30m
         alertname: ParamserverBadInput

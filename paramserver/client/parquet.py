@@ -22,9 +22,9 @@ import pyarrow.parquet as pq
 from paramserver.base import (
     Floats,
     SerialExecutor,
+    committed_files,
     join_first,
     open_atomic,
-    refuse_lakehouse_files,
     regular_file_size,
 )
 from paramserver.config import KEY_BYTES, Ids
@@ -118,7 +118,7 @@ class RowSource:
             if not (files := [*_data_files(self.path)]):
                 raise ValueError("the directory has no data files")
             if self.path.is_dir():
-                refuse_lakehouse_files(files)
+                files = committed_files(files)
             for file in files:
                 yield from self._read(file)
         except (OSError, ValueError, pa.ArrowException) as error:

@@ -97,6 +97,7 @@ ProblemKind = Literal[
     "checkpoint_failed",
     "follow_stalled",
     "bad_input",
+    "rewritten_input",
     "lone_host",
     "slow_link",
     "replay_mismatch",

@@ -12,6 +12,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from posixpath import dirname
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.blocks.serving import BlockFiles
@@ -21,15 +22,18 @@ from nodes.builtin.data.following.file_log import (
     FileLog,
     FileRecord,
     RollbackRecord,
+    SkipRecord,
     select_files,
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
 from nodes.builtin.data.following.reading import (
     file_path,
     prepare_file,
+    sniff,
     wait_for_first_file,
     watch,
 )
+from nodes.builtin.data.following.rewrites import compare_rows, rewrite_warnings
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.driver.resume import inherited_schema
 from nodes.builtin.driver.task import merge_metrics
@@ -46,6 +50,8 @@ from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 SCORES = ("roc_auc", "mse", "mae")
 """The metrics that a version records beside the loss and the accuracy, if its task has them."""
 MAX_PROBLEM_CHARS = 500
+_NO_ROWS = "contains no rows"
+"""What the readers say of a file that has only a header, or whose rows `data.sql` all leaves out."""
 _CHANGED = "has changed since the run read it, and is not read again: put new rows into a new file"
 
 
@@ -72,7 +78,7 @@ class FileFeed:
 
     def __init__(self, recipe: Recipe, run: Path) -> None:
         self._config, self._log = recipe.data, FileLog(run)
-        self._watcher = watch(recipe.data, recipe.follow)
+        self._watcher = watch(recipe.data, recipe.follow, self._log)
         self._folder, self._root = self._watcher.folder, self._watcher.folder.location
         if name_in(self._root, run) is not None:
             raise UserError(f"{run} is inside the followed {self._root}: choose another --output")
@@ -80,13 +86,14 @@ class FileFeed:
         self.blobs = BlockFiles()
         self._current: Dataset | None = None
         self._changed: dict[str, FileStamp] = {}  # the files that have changed after they were read
+        self._rewrites: list[str] = []  # the warnings about rewritten rows that were last reported
 
     def fit(self, base: Pretrained | None) -> Dataset:
         """Wait for the first file, and return it as the data of the first fit; see `load_dataset`."""
-        name = wait_for_first_file(self._watcher)
+        name, _ = wait_for_first_file(self._watcher)
         self._first = FileRecord(name, self._watcher.files[name], self._folder.read(name))
         self._load_first(name, base)
-        if self._folder.stamp(name) != self._first.stamp:
+        if not self._watcher.is_unchanged(name):
             raise DataError(f"{self._root / name}: changed while it was read: raise follow.settle")
         return self._fitted
 
@@ -97,7 +104,14 @@ class FileFeed:
         """
         sample = self._fitted.store.read(self._fitted.train.blocks[0].hash)
         self._log.directory.write(SAMPLE_FILE, sample)
-        self._log.start(self._first)
+        self._log.start(compare_rows(self._first, self._fitted, self._log, self._watcher))
+        self._record_commits()
+
+    def _record_commits(self) -> None:
+        unrecorded = self._watcher.unrecorded
+        while unrecorded:
+            if self._log.append(unrecorded[0]):
+                del unrecorded[0]
 
     def resume(self, checkpoint: Checkpoint) -> Dataset:
         """Read the file log, and return the data of the first fit.
@@ -139,7 +153,11 @@ class FileFeed:
                 dataset = self._current or self._read_again(self._log.files[position])
                 name = _printable(self._log.files[position].name)
                 return NewFile(position, name, dataset.fingerprint(), dataset.examples)
-            if not (queue := self._watcher.finished()):
+            queue = self._watcher.finished()
+            if self._watcher.unrecorded:
+                self._record_commits()
+                continue  # it may have read another driver's record of a file
+            if not queue:
                 return None
             name, stamp = next(iter(queue.items()))
             if self._is_new(name, stamp):
@@ -149,8 +167,12 @@ class FileFeed:
 
     def _is_new(self, name: str, stamp: FileStamp) -> bool:
         """Return True unless the log has dealt with a file, and warn if a learned file has changed."""
+        if self._log.skipped.get(name) == stamp:
+            return False
         if (position := self._log.positions.get(name)) is None:
             return True
+        if self._watcher.has_log and stamp.size == self._log.files[position].stamp.size:
+            return False
         if stamp == (file := self._log.files[position]).stamp or self._is_intact(file):
             return False
         if position in self._log.problems and name not in self._log.excluded:
@@ -161,35 +183,68 @@ class FileFeed:
 
     def _record(self, name: str, stamp: FileStamp) -> None:
         """Try to add a new file to the log. If it is to be learned, it becomes the current file."""
+        if self._watcher.is_lost(name):
+            self._skip(SkipRecord(name, stamp), "was committed, but is lost")
+            return
         dataset = None
         with self._copy(name) as (copies, digest):
-            if self._folder.stamp(name) != stamp:  # its writer had only paused
+            if not self._watcher.is_unchanged(name):  # its writer had only paused
                 self._watcher.forget(name)
                 return
             record = FileRecord(name, stamp, digest)
             try:
-                self._refuse_duplicate(record)
+                if sniff(copies / name)[1] == 0:
+                    raise DataError(_NO_ROWS)
+                if (original := self._find_original(record)) is not None:
+                    self._skip(SkipRecord(name, stamp, original), f"is a duplicate of {original}")
+                    return
                 dataset = self._prepare(copies, name)
+                record = compare_rows(record, dataset, self._log, self._watcher)
             except DataError as error:
                 problem = str(error).removeprefix(str(self._root / name)).lstrip(":, ")
                 record = replace(record, problem=" ".join(problem.split())[:MAX_PROBLEM_CHARS])
+        if record.problem is not None and record.problem.endswith(_NO_ROWS):
+            self._log.append(SkipRecord(name, stamp))
+            return
         self._offer(dataset)
         if not self._log.append(record):
             self._offer(None)
         elif record.problem is not None:
             echo(_printable(f"warning: quarantined {self._root / name}: {record.problem}"))
 
-    def _refuse_duplicate(self, file: FileRecord) -> None:
-        """Raise `DataError` if a file is an earlier one that was renamed or linked.
+    def _skip(self, record: SkipRecord, reason: str) -> None:
+        if self._log.append(record):
+            echo(_printable(f"warning: skipped {self._root / record.skipped}: {reason}"))
 
-        The stamp must match as well as the hash, because two small files may be equal by chance.
+    def _find_original(self, file: FileRecord) -> str | None:
+        """Return the learned file that has vanished from the folder of ``file``, and had its content.
+
+        The content alone proves nothing, because two small files may be equal by chance.
+
+        Raises:
+            DataError: The file is an earlier one that was moved or linked, or that was set aside.
         """
-        if (original := self._log.originals.get((file.stamp, file.hash))) is not None:
+        if self._watcher.has_log:  # what was committed twice counts twice
+            return None
+        log = self._log
+        original = log.contents.get((dirname(file.name), file.hash))
+        if original is None or self._folder.stamp(original) is not None:
+            original = log.originals.get((file.stamp, file.hash))
+        elif log.is_learnable(log.positions[original]):
+            return original
+        if original is not None:
             raise DataError(f"is a duplicate of {original}: move it out of the folder")
+        return None
+
+    def _locate(self, name: str) -> str:
+        """Return the name from which to read a file: its own, or its duplicate's if it is gone."""
+        if name in self._log.duplicates and self._folder.stamp(name) is None:
+            return self._log.duplicates[name]
+        return name
 
     def _read_again(self, file: FileRecord) -> Dataset:
         """Make a recorded file the current one. It is never skipped unless the user says so."""
-        if self._folder.stamp(file.name) is not None:
+        if self._folder.stamp(self._locate(file.name)) is not None:
             with self._copy(file.name) as (copies, digest):
                 if digest == file.hash:
                     self._offer(dataset := self._prepare(copies, file.name))
@@ -207,7 +262,7 @@ class FileFeed:
             copies = scratch / "copies"
             (copies / name).parent.mkdir(parents=True)
             with (copies / name).open("wb") as copy:
-                digest = self._folder.read(name, copy.write)
+                digest = self._folder.read(self._locate(name), copy.write)
             yield copies, digest
 
     def _prepare(self, copies: Path, name: str) -> Dataset:
@@ -221,9 +276,10 @@ class FileFeed:
         self._current = dataset
 
     def _is_intact(self, file: FileRecord) -> bool:
-        stamp = self._folder.stamp(file.name)
+        name = self._locate(file.name)
+        stamp = self._folder.stamp(name)
         same_size = stamp is not None and stamp.size == file.stamp.size
-        return same_size and self._folder.read(file.name) == file.hash
+        return same_size and self._folder.read(name) == file.hash
 
     def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
         """Return the main metrics of a file from the workers' statistics; see `Feed.score`."""
@@ -249,7 +305,7 @@ class FileFeed:
                 count, last = count + 1, _printable(f"{name}: {_CHANGED}")
         for position, problem in log.problems.items():
             name = log.files[position].name
-            is_there = log.positions[name] == position and name in self._watcher.files
+            is_there = log.positions[name] == position and self._watcher.exists(self._locate(name))
             if is_there and name not in log.excluded:
                 count, last = count + 1, _printable(f"{name}: {problem}")
         return count, last
@@ -257,6 +313,12 @@ class FileFeed:
     def warnings(self) -> dict[ProblemKind, str]:
         """Return the other problems with the files; see `Feed.warnings`."""
         warnings: dict[ProblemKind, str] = {}
+        reported = set(self._rewrites)
+        self._rewrites = list(rewrite_warnings(self._log, self._watcher))
+        for text in self._rewrites:
+            warnings["rewritten_input"] = text
+            if text not in reported:
+                echo(_printable(f"warning: {self._root}: {text}"))
         return {kind: _printable(text) for kind, text in warnings.items()}
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
@@ -270,6 +332,7 @@ class FileFeed:
         log.load(position)
         # A folder includes the files that the run has yet to read, since it may be within a bad day.
         excluded = select_files(exclude, {*log.positions, *self._folder.list()}, "--exclude")
+        excluded += [name for name, duplicate in log.duplicates.items() if duplicate in excluded]
         for name in excluded:
             at = log.positions.get(name, log.length)
             if at <= position and log.is_learnable(at):

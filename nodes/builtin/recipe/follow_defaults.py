@@ -12,7 +12,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nodes.builtin.data import DataConfig, Dataset
-from nodes.builtin.data.config import TABULAR_FORMATS, infer_source
 from nodes.builtin.data.following.reading import file_path, wait_for_first_file, watch
 from nodes.builtin.data.pipeline.defaults import calendar_parts, span_in_days
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, infer_column
@@ -52,10 +51,10 @@ def first_file_keys(recipe: Recipe) -> tuple[Path, dict[str, dict[str, Any]]]:
     follow run learns every file whole and once.
     """
     watcher = watch(recipe.data, recipe.follow)
-    path = file_path(watcher.folder.location, wait_for_first_file(watcher))
-    source = infer_source(path)
+    name, source = wait_for_first_file(watcher)
+    path = file_path(watcher.folder.location, name)
     data = {
-        "source": source if source in TABULAR_FORMATS else "csv",
+        "source": source,
         "test": 0.0,
         "validation": 0.0,
     }

@@ -8,6 +8,10 @@ from pydantic import Field
 
 from paramserver.config import Seconds, Section
 
+DATA_LOSS_ADVICE = (
+    "start a new run, or go on without those rows with --set follow.fail_on_data_loss=false"
+)
+
 
 class FollowConfig(Section):
     """The `follow` section of a recipe: training on each file that appears in `data.path`.
@@ -18,8 +22,11 @@ class FollowConfig(Section):
         settle: The seconds for which a file in a folder must stay unchanged before it is read. Set 0 if
             files are renamed into place, and more if another machine or user writes them in place with
             pauses. Objects in a store are read at once.
+        fail_on_data_loss: Learn nothing more if rows that a Spark stream or a Delta table has committed
+            can no longer be read, as after a vacuum. With `false`, the run warns and skips them.
     """
 
     enabled: bool = False
     poll: Seconds = 0.5
     settle: Annotated[float, Field(ge=0, le=86400)] = 1.0
+    fail_on_data_loss: bool = True

@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import posixpath
 import re
+import time
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from posixpath import dirname
 
 from pydantic import TypeAdapter
 
@@ -29,21 +31,61 @@ from paramserver.base import StoredFormat, did_you_mean
 from paramserver.checkpoint import open_directory
 from paramserver.errors import BadCheckpoint, UserError
 
-FORMAT = StoredFormat("paramserver-file-log", version=2, oldest=2)
+FORMAT = StoredFormat("paramserver-file-log", version=3, oldest=2)
 FILE_LOG_DIR, SAMPLE_FILE = "file-log", "sample"
-MAX_RECORD_BYTES = 16 << 20
+MAX_RECORD_BYTES = 1 << 30
+"""The record of a Delta table's snapshot names all its files."""
 MAX_READS = 16
 _RECORD = re.compile(r"[0-9]{10}\.json")
 
 
 @dataclass(frozen=True, slots=True)
 class FileRecord:
-    """A file log's entry for a new file. The file is quarantined if ``problem`` is set."""
+    """A file log's entry for a new file. The file is quarantined if ``problem`` is set.
+
+    ``sample`` has the hashes of a few rows, and ``replaces`` the files that this one has replaced once
+    they are gone; see `rewrites`.
+    """
 
     name: str
     stamp: FileStamp
     hash: str
     problem: str | None = None
+    sample: str = ""
+    replaces: tuple[str, ...] = ()
+    time: float = field(default_factory=time.time, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SkipRecord:
+    """A file log's entry for a file that is empty or lost, or is a duplicate of ``original``."""
+
+    skipped: str
+    stamp: FileStamp
+    original: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaRecord:
+    """A file log's entry for a version of a Delta table.
+
+    Attributes:
+        version: The table's version.
+        hash: The hash of that entry of the table's log, which shows if the table is created anew.
+        added: The sizes of the files that are new since the previous such record, by name.
+        removed: The files that have left the table.
+        appends: True if the added files have only new rows, and are to be learned.
+        warning: What to report, if rows were changed or deleted.
+        time: When the run read the version, in Unix time.
+    """
+
+    version: int
+    hash: str
+    added: dict[str, int]
+    removed: tuple[str, ...]
+    appends: bool = False
+    warning: str = ""
+    time: float = field(default_factory=time.time, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +108,7 @@ class RollbackRecord:
     retried: tuple[int, ...]
 
 
-Record = FileRecord | FailureRecord | RollbackRecord
+Record = FileRecord | SkipRecord | DeltaRecord | FailureRecord | RollbackRecord
 _RECORDS = TypeAdapter[Record](Record)
 
 
@@ -82,6 +124,15 @@ class FileLog:
         files: The recorded files, by position.
         positions: The last position of each name. A name recurs if a quarantined file was replaced.
         originals: The name of each file that could be parsed, by its stamp and its hash.
+        contents: The same names, by their folder and their hash.
+        folders: The same names in order, by their folder.
+        sampled: The names whose `FileRecord.sample` is in ``samples``, in the same order.
+        samples: Those samples, joined.
+        replacements: The files that may replace others.
+        skipped: The stamps of the skipped files, by name.
+        duplicates: The duplicate that stands in for a vanished file, by that file's name.
+        commits: The versions of a Delta table that were read.
+        changes: Those of them that have a warning.
         problems: The reason for each quarantined position.
         excluded: The names that are never learned again.
     """
@@ -92,6 +143,15 @@ class FileLog:
         self.files: dict[int, FileRecord] = {}
         self.positions: dict[str, int] = {}
         self.originals: dict[tuple[FileStamp, str], str] = {}
+        self.contents: dict[tuple[str, str], str] = {}
+        self.folders: dict[str, list[str]] = {}
+        self.sampled: list[str] = []
+        self.samples = bytearray()
+        self.replacements: list[FileRecord] = []
+        self.skipped: dict[str, FileStamp] = {}
+        self.duplicates: dict[str, str] = {}
+        self.commits: list[DeltaRecord] = []
+        self.changes: list[DeltaRecord] = []
         self.problems: dict[int, str] = {}
         self.excluded: set[str] = set()
 
@@ -135,6 +195,10 @@ class FileLog:
         file = self.files.get(position)
         return file is not None and position not in self.problems and file.name not in self.excluded
 
+    def current_name(self, name: str) -> str:
+        """Return the name under which the content of a recorded file was last seen."""
+        return self.duplicates.get(name, name)
+
     def _apply(self, record: Record) -> None:
         match record:
             case FileRecord():
@@ -142,7 +206,15 @@ class FileLog:
                 if record.problem is not None:
                     self.problems[self.length] = record.problem
                 else:
-                    self.originals[record.stamp, record.hash] = record.name
+                    self._index(record)
+            case SkipRecord():
+                self.skipped[record.skipped] = record.stamp
+                if record.original is not None:
+                    self.duplicates[record.original] = record.skipped
+            case DeltaRecord():
+                self.commits.append(record)
+                if record.warning:
+                    self.changes.append(record)
             case FailureRecord():
                 self.problems[record.position] = record.problem
             case RollbackRecord():
@@ -150,6 +222,16 @@ class FileLog:
                 for position in record.retried:
                     self.problems.pop(position, None)
         self.length += 1
+
+    def _index(self, file: FileRecord) -> None:
+        self.originals[file.stamp, file.hash] = file.name
+        self.contents[dirname(file.name), file.hash] = file.name
+        self.folders.setdefault(dirname(file.name), []).append(file.name)
+        if file.sample:
+            self.sampled.append(file.name)
+            self.samples += bytes.fromhex(file.sample)
+        if file.replaces:
+            self.replacements.append(file)
 
     def _keys(self) -> list[str]:
         return [key for key in self.directory.list("") if _RECORD.fullmatch(key)]

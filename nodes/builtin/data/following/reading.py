@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import time
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
-from nodes.builtin.data.config import DataConfig
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nodes.builtin.data.config import TABULAR_FORMATS, DataConfig, infer_source
 from nodes.builtin.data.dataset import Dataset
+from nodes.builtin.data.following.commits import CommitWatcher
 from nodes.builtin.data.following.config import FollowConfig
-from nodes.builtin.data.following.folder import Folder, Watcher
+from nodes.builtin.data.following.file_log import FileLog
+from nodes.builtin.data.following.folder import Folder
 from nodes.builtin.data.interface import InputOptions
 from nodes.builtin.data.preparation.writer import BlockWriter
+from nodes.builtin.data.readers.text_files import open_text
+from nodes.builtin.data.remote.mirror import local_path
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.data.tabular.image_paths import ImagePaths
@@ -20,11 +29,11 @@ from nodes.builtin.data.tabular.model_inputs import read_as_trained, reading_as_
 from nodes.builtin.data.tabular.opening import open_files
 from nodes.builtin.data.tabular.selection import match_weights
 from nodes.errors import DataError
-from paramserver.base import echo, replace_in_echo
+from paramserver.base import echo, open_file, replace_in_echo
 from paramserver.checkpoint import ObjectUrl
 
 
-def watch(config: DataConfig, follow: FollowConfig) -> Watcher:
+def watch(config: DataConfig, follow: FollowConfig, log: FileLog | None = None) -> CommitWatcher:
     """Start to watch `data.path`.
 
     Raises:
@@ -37,25 +46,56 @@ def watch(config: DataConfig, follow: FollowConfig) -> Watcher:
         raise DataError(
             f"{path}: --follow needs an existing folder, or a prefix in an object store"
         )
-    return Watcher(Folder(path), follow)
+    return CommitWatcher(Folder(path), follow, log)
 
 
-def wait_for_first_file(watcher: Watcher) -> str:
-    """Return the name of the first finished file that is not empty.
+def wait_for_first_file(watcher: CommitWatcher) -> tuple[str, str]:
+    """Return the name and the format of the first finished file that has rows.
 
     Only this file decides the preprocessing, so that the model does not depend on how many files were
     there when the run started. Like the run itself, the wait ends only when the user stops it.
     """
     root, announced = watcher.folder.location, False
     settled_at = time.monotonic() + watcher.config.settle + watcher.config.poll
+    empty = set()
     while True:
         for name, stamp in watcher.finished().items():
-            if stamp.size:
-                return name
+            if (name, stamp) in empty or not stamp.size or watcher.is_lost(name):
+                continue
+            with local_path(root / name) as path:
+                kind, lines = sniff(path)
+            if lines > (1 if kind == "csv" else 0):
+                return name, kind
+            empty.add((name, stamp))
         if not announced and (not watcher.files or time.monotonic() > settled_at):
             echo(f"{root}: waiting for the first finished file")
             announced = True
         time.sleep(watcher.config.poll)
+
+
+def sniff(path: Path) -> tuple[str, int]:
+    """Return a file's format, and its number of rows or lines, counted up to 2.
+
+    The content decides if the suffix does not, as for Flink's parts. A damaged file is said to have
+    2 lines, so that its reader gets to report it.
+    """
+    kind: str = "csv"
+    count = 2
+    with contextlib.suppress(OSError, DataError, pa.ArrowException), open_file(path) as file:
+        if file.read(4) == b"PAR1":
+            kind = "parquet"
+            count = min(pq.read_metadata(file).num_rows, count)
+        else:
+            with open_text(path, "latin-1") as chunks:
+                lines = (line.strip() for chunk in chunks for line in chunk.split("\n"))
+                head = list(islice(filter(None, lines), count))
+            count = len(head)
+            if head and head[0].startswith("{"):
+                kind = "jsonl"
+    by_suffix = infer_source(path)
+    if by_suffix is not None and by_suffix in TABULAR_FORMATS:
+        kind = by_suffix
+    return kind, count
 
 
 def file_path(root: Path, name: str) -> Path:

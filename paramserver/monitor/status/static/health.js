@@ -19,6 +19,7 @@ const KIND_LABELS = {
   checkpoint_failed: "Checkpoint failed",
   follow_stalled: "No new versions",
   bad_input: "Files quarantined",
+  rewritten_input: "Learned rows rewritten",
   slow_link: "Slow link",
   replay_mismatch: "Replay mismatch",
 };

@@ -21,7 +21,7 @@ from nodes.builtin.data.readers.tabular.formats.libsvm import LibsvmFile
 from nodes.builtin.data.readers.tabular.formats.parquet import ParquetFile
 from nodes.builtin.data.readers.tabular.parts import PartReader, ReadOptions, Reject
 from nodes.errors import DataError
-from paramserver.base import join_first, refuse_lakehouse_files
+from paramserver.base import committed_files, join_first
 
 FORMAT_KEYS = {"header", "delimiter", "decimal", "encoding", "on_error"}
 _READERS: dict[str, Callable[[Path, ReadOptions], PartReader]] = {
@@ -58,12 +58,6 @@ class Files:
         if not self._versions:
             problem = "no file matches" if is_pattern(path) else "cannot be read: it has no files"
             raise DataError(f"{path}: {problem}")
-        # A single file is read as it is. A follow run names its first file by a pattern.
-        if len(self._versions) > 1 or path.is_dir():
-            try:
-                refuse_lakehouse_files(self._versions)
-            except ValueError as error:
-                raise DataError(f"{path}: {error}") from None
 
     @property
     def files(self) -> Sequence[Files]:
@@ -116,6 +110,12 @@ class Files:
             files = sorted(set(find_files(self._path)), key=natural_order)
             if files == [self._path]:
                 self._path.stat()
+            # A single file is read as it is. A follow run names its first file by a pattern.
+            if len(files) > 1 or self._path.is_dir():
+                try:
+                    files = committed_files(files)
+                except ValueError as error:
+                    raise DataError(f"{self._path}: {error}") from None
         return {file: _version(file) for file in files}
 
     def _kind_of(self, file: Path) -> str:

@@ -160,13 +160,12 @@ def test_defaults_suit_an_endless_run_and_outlast_the_files(events: Path) -> Non
 def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
     feed = start(events)
     bad = {
-        "1-empty.csv": b"",
-        "2-header.csv": clicks(1, rows=0),
+        "1-line.csv": b"garbage",
         "3-garbage.csv": bytes(range(256)),
         "4-schema.csv": clicks(1).replace(b"price", b"cost"),
         "5-label.csv": clicks(1) + b"1,2,maybe\n",
         "6-truncated.csv.gz": b"\x1f\x8b\x08",
-        "7-\udcff.csv": b"",
+        "7-\udcff.csv": b"garbage",
     }
     for name, content in {**bad, "8.csv": clicks(8)}.items():
         deliver(events, name, content)
@@ -178,7 +177,7 @@ def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
         assert line.startswith(f"warning: quarantined {events / shown}: ")
         assert (events / name).read_bytes() == content
     deliver(events, "5-label.csv", clicks(5))
-    (events / "1-empty.csv").unlink()
+    (events / "1-line.csv").unlink()
     assert drain(feed) == ["8.csv", "5-label.csv"]
     assert feed.quarantined()[0] == len(bad) - 2
 
