@@ -207,7 +207,11 @@ def by_command(model: TrainedModel, path: Path) -> np.ndarray:
 
 def by_service(model: TrainedModel, requests: list[list[Row]]) -> list[list[float]]:
     answers = []
-    for outcome in Predictor(model).predict(json.loads(json.dumps(requests))):
+    predictor = Predictor(model)
+    parts = [
+        part.rows for rows in json.loads(json.dumps(requests)) for part in predictor.split(rows)
+    ]
+    for outcome in predictor.predict(parts):
         if isinstance(outcome, UserError):
             raise outcome
         answers += outcome

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from typing import Any
+import json
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -12,18 +14,24 @@ import pyarrow as pa
 from nodes.builtin.data.arrays.source import scale_rows
 from nodes.builtin.data.encoded import IdBatch
 from nodes.builtin.data.pipeline.values import ValueCounts
-from nodes.builtin.data.readers.tabular.nested import MAX_JSON_DEPTH
+from nodes.builtin.data.readers.tabular.nested import MAX_FIELDS, MAX_JSON_DEPTH
 from nodes.builtin.data.tabular.model_inputs import load_pipeline, reading_as_trained
 from nodes.builtin.inference.inputs import MAX_BATCH_VALUES
+from nodes.builtin.inference.serving.costs import (
+    BATCH_COST,
+    NUMBER_COST,
+    CellCosts,
+    RequestTooLarge,
+)
 from nodes.builtin.inference.trained import Predictions, TrainedModel
-from nodes.builtin.models.forward import MAX_BATCH_ROWS, Forward
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
 from nodes.errors import DataError, ModelError
 from paramserver.base import Floats, suppress_echo
 from paramserver.config import is_deeper
 from paramserver.errors import UserError
 
 MAX_ROWS = 10_000
-MAX_RESPONSE_VALUES = 1 << 20
+MAX_RESPONSE_BYTES = 16 << 20
 
 Rows = Sequence[Any]
 Outcome = list[dict[str, Any]] | UserError
@@ -31,6 +39,14 @@ Outcome = list[dict[str, Any]] | UserError
 
 _NUMBERS, _TEXT = (int, float, bool, type(None)), (str, type(None))
 _INTEGERS = (int, type(None))
+
+
+class RequestPart(NamedTuple):
+    """Consecutive rows of a request that fit one batch, with the first one's index and their cost."""
+
+    start: int
+    rows: Rows
+    cost: int
 
 
 class Predictor:
@@ -55,10 +71,18 @@ class Predictor:
         trained.require_raw_columns()
         self._options = trained.input_options()
         self._trained, self._forward, schema = trained, forward, trained.schema
-        self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_VALUES // schema.outputs), 1)
+        # A number has up to 26 characters, and a multi-label answer may name each class twice.
+        names = len(json.dumps(schema.target_names or trained.class_names))
+        answer_bytes = 64 + 26 * schema.outputs + 2 * names
+        self.max_rows = max(min(MAX_ROWS, MAX_RESPONSE_BYTES // answer_bytes), 1)
+        self._row_cost = NUMBER_COST * (schema.features + answer_bytes)
+        if not isinstance(forward, EngineForward):  # which has allocated its activations already
+            activations = sum(math.prod(layer.outputs) for layer in trained.model.layers)
+            self._row_cost += NUMBER_COST * activations
         self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
         self._tabular, self._classes = schema.tabular, trained.class_names
         self._pipeline = load_pipeline(schema.tabular) if schema.tabular is not None else None
+        self._cell_costs = CellCosts(trained.model, self._pipeline)
         self._plain_types: dict[str, tuple[type, ...]] = {}
         self._has_commas = (
             reading_as_trained(self._tabular, self._options.config).config.decimal == ","
@@ -91,6 +115,44 @@ class Predictor:
         if schema.target_names:
             description["targets"] = schema.target_names
         return description | ({"classes": self._classes} if self._classes else {})
+
+    def split(self, rows: Rows) -> Iterator[RequestPart]:
+        """Yield a request in one or more parts, each of which `predict` computes in bounded memory.
+
+        Raises:
+            RequestTooLarge: The request has too many rows or columns, or a row is too large.
+            DataError: A value has a type that its column cannot have.
+        """
+        if len(rows) > self.max_rows:
+            raise RequestTooLarge(f"{len(rows):,} rows: send at most {self.max_rows:,} per request")
+        if self._options.named_inputs:  # each row gets the keys of all the others
+            keys = {key for row in rows if type(row) is dict for key in row}
+            if len(keys) > self._trained.schema.features + MAX_FIELDS:
+                raise RequestTooLarge(f"{len(keys):,} columns: send only the model's inputs")
+        start = 0
+        total = 0
+        for index, row in enumerate(rows):
+            cost = self._row_cost + self._cell_costs.of_row(index, self._cells(row))
+            if total and (total + cost > BATCH_COST or index - start == self.batch_rows):
+                yield RequestPart(start, rows[start:index], total)
+                start = index
+                total = 0
+            total += cost
+        yield RequestPart(start, rows[start:], total)
+
+    def _cells(self, row: Any) -> Iterable[tuple[str, Any]]:
+        """Return the values of a row that will be read, with the names of their columns."""
+        if self._tabular is None:
+            if type(row) is not dict or not self._options.named_inputs:
+                return [("", row)]
+            inputs = tuple(self._options.named_inputs)
+            return [(key, row[key] if key.startswith(inputs) else None) for key in row]
+        if type(row) is dict:
+            return [(name, _field(row, name)) for name in self._plain_types]
+        if type(row) is not list:
+            return []
+        names = self._plain_types if len(row) == len(self._plain_types) else self._tabular.layout
+        return zip(names, row, strict=False)  # the reader refuses a wrong length
 
     def predict(self, requests: Sequence[Rows], counts: ValueCounts | None = None) -> list[Outcome]:
         """Return the predictions or the error of each request. This call blocks while it computes.
@@ -167,6 +229,8 @@ class Predictor:
         a missing value.
         """
         tabular = self._tabular
+        if self._options.named_inputs and all(isinstance(row, dict) for row in rows):
+            return [dict(self._cells(row)) for row in rows]
         if tabular is None or not any(isinstance(row, dict) for row in rows):
             return rows
         for index, row in enumerate(rows):

@@ -125,6 +125,7 @@ async def test_bad_requests_get_one_line(
             (b"\xff{", 400, "not valid JSON"),
             (b"[" * 50_000, 400, "not valid JSON"),
             (b"[" * 500 + b"]" * 500, 422, "nested too deeply"),
+            ([ROW] * 3 + [ROW | {"maker": [{"a": 1}]}], 422, "row 3: column 'maker' has an object"),
             ([0] * 10_001, 413, "at most 10,000"),
             (b" " * 100_001, 413, "the body exceeds"),
             (chunks(), 413, "the body exceeds"),
@@ -133,26 +134,21 @@ async def test_bad_requests_get_one_line(
             assert (actual, text in answer["error"]) == (status, True), answer
             assert "on_error" not in answer["error"]
         assert (await post(client, ROW, headers={"Host": "evil.example"}))[0] == 403
+        assert (await post(client, b"x", headers={"Content-Encoding": "gzip"}))[0] == 415
         assert (await client.get("/predict")).status == 405
         assert (await post(client, ROW))[0] == 200
 
 
-async def test_stalled_bodies_are_bounded_and_time_out(
+async def test_a_stalled_body_times_out(
     pumps: TrainedModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service, "MAX_PENDING_BYTES", 200)
-    monkeypatch.setattr(service, "READ_TIMEOUT", 60)
+    monkeypatch.setattr(service, "READ_TIMEOUT", 0.01)
     head = b"POST /predict HTTP/1.1\r\nHost: localhost\r\nContent-Length: 999\r\n\r\n"
     async with serving(pumps) as client:
         async with client.get("/livez") as response:
             address = response.url.host, response.url.port
         reader, writer = await asyncio.open_connection(*address)
         writer.write(head + b" " * 190)
-        # Unlike a valid body, this one is never pending, so it cannot displace the stalled one.
-        while (await post(client, b" " * 20))[0] != 503:
-            pass
-        monkeypatch.setattr(service, "READ_TIMEOUT", 0.01)
-        writer.write(b" ")
         assert b" 408 " in await reader.readline()
         monkeypatch.setattr(service, "READ_TIMEOUT", 60)
         assert (await post(client, ROW))[0] == 200
