@@ -98,6 +98,7 @@ nav:
           - reference/task-api.md
           - reference/errors.md
       - reference/drift.md
+      - reference/followed-columns.md
       - reference/files.md
       - reference/followed-sources.md
       - reference/script-state.md

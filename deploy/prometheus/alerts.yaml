@@ -132,6 +132,14 @@ groups:
           summary: A follow run has quarantined files.
           description: "`paramserver status` names the last one."
 
+      - alert: ParamserverUnusedInput
+        expr: max by (job) (paramserver_health_problems{kind="unused_input"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A follow run cannot use a part of its files.
+          description: "`paramserver status` names the columns."
+
       - alert: ParamserverLoneHost
         expr: max by (job) (paramserver_health_problems{kind="lone_host"}) > 0
         for: 10m

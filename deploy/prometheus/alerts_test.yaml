@@ -76,6 +76,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="slow_link", peer="b"}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="unused_input", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="lone_host", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="replay_mismatch", peer="b"}'
@@ -123,6 +125,14 @@ tests:
             exp_annotations:
               summary: "A follow run has quarantined files."
               description: "`paramserver status` names the last one."
+      - { eval_time: 29m, alertname: ParamserverUnusedInput }
+      - eval_time: 30m
+        alertname: ParamserverUnusedInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A follow run cannot use a part of its files."
+              description: "`paramserver status` names the columns."
       - { eval_time: 29m, alertname: ParamserverLoneHost }
       - eval_time: 30m
         alertname: ParamserverLoneHost

@@ -98,6 +98,7 @@ ProblemKind = Literal[
     "follow_stalled",
     "bad_input",
     "rewritten_input",
+    "unused_input",
     "lone_host",
     "slow_link",
     "replay_mismatch",

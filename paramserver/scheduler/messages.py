@@ -1103,6 +1103,7 @@ class FeedStatus(RequestMessage[Ack]):
     last_quarantined: str | None
     error: str | None
     warnings: dict[str, str]
+    skipped_rows: Increment
 
 
 @message(3039)

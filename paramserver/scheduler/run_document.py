@@ -331,6 +331,7 @@ class FollowDocument(TypedDict):
         last_quarantined: The name of the last of them, and the reason.
         error: The I/O error that holds the run up, while the driver retries.
         warnings: The other problems with the files: a message for each kind of health problem.
+        skipped_rows: The number of bad rows that were left out of the learned files.
     """
 
     version: int | None
@@ -341,6 +342,7 @@ class FollowDocument(TypedDict):
     last_quarantined: str | None
     error: str | None
     warnings: dict[str, str]
+    skipped_rows: int
 
 
 EvictionCause = Literal[

@@ -60,6 +60,9 @@ class Feed(Protocol):
     def quarantined(self) -> tuple[int, str | None]:
         """Return the number of files that were set aside, and the name and reason of the last one."""
 
+    def skipped_rows(self) -> int:
+        """Return the number of bad rows that were left out. A file that is read again counts once."""
+
     def warnings(self) -> Mapping[ProblemKind, str]:
         """Return a short message for each other kind of problem that health should report now."""
 

@@ -11,6 +11,7 @@ import contextlib
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from posixpath import dirname
 
@@ -27,6 +28,7 @@ from nodes.builtin.data.following.file_log import (
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
 from nodes.builtin.data.following.reading import (
+    PreparedFile,
     file_path,
     prepare_file,
     sniff,
@@ -40,7 +42,7 @@ from nodes.builtin.driver.task import merge_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
 from nodes.run import Cache
-from paramserver.base import content_hash, echo, join_first
+from paramserver.base import content_hash, echo, join_first, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
 from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import StorageFailed, UserError
@@ -52,6 +54,8 @@ SCORES = ("roc_auc", "mse", "mae")
 MAX_PROBLEM_CHARS = 500
 _NO_ROWS = "contains no rows"
 """What the readers say of a file that has only a header, or whose rows `data.sql` all leaves out."""
+RECENT_FILES = 10
+"""Health reports what the model could not use in a file until this many more have been learned."""
 _CHANGED = "has changed since the run read it, and is not read again: put new rows into a new file"
 
 
@@ -82,6 +86,9 @@ class FileFeed:
         self._folder, self._root = self._watcher.folder, self._watcher.folder.location
         if name_in(self._root, run) is not None:
             raise UserError(f"{run} is inside the followed {self._root}: choose another --output")
+        self._follow = recipe.follow
+        self._skipped_rows = 0
+        self._counted_records = 0  # the log's length when `_skipped_rows` was summed
         self.poll_interval = recipe.follow.poll
         self.blobs = BlockFiles()
         self._current: Dataset | None = None
@@ -91,8 +98,12 @@ class FileFeed:
     def fit(self, base: Pretrained | None) -> Dataset:
         """Wait for the first file, and return it as the data of the first fit; see `load_dataset`."""
         name, _ = wait_for_first_file(self._watcher)
-        self._first = FileRecord(name, self._watcher.files[name], self._folder.read(name))
         self._load_first(name, base)
+        with self._copy(name) as (copies, digest), suppress_echo():  # this counts its bad rows
+            dataset, self._first = self._admit(
+                copies, FileRecord(name, self._watcher.files[name], digest)
+            )
+        dataset.store.discard()
         if not self._watcher.is_unchanged(name):
             raise DataError(f"{self._root / name}: changed while it was read: raise follow.settle")
         return self._fitted
@@ -198,7 +209,7 @@ class FileFeed:
                 if (original := self._find_original(record)) is not None:
                     self._skip(SkipRecord(name, stamp, original), f"is a duplicate of {original}")
                     return
-                dataset = self._prepare(copies, name)
+                dataset, record = self._admit(copies, record)
                 record = compare_rows(record, dataset, self._log, self._watcher)
             except DataError as error:
                 problem = str(error).removeprefix(str(self._root / name)).lstrip(":, ")
@@ -247,7 +258,9 @@ class FileFeed:
         if self._folder.stamp(self._locate(file.name)) is not None:
             with self._copy(file.name) as (copies, digest):
                 if digest == file.hash:
-                    self._offer(dataset := self._prepare(copies, file.name))
+                    # The log has admitted the file, perhaps under another limit.
+                    dataset = self._prepare(copies, file.name, max_bad_fraction=1.0).dataset
+                    self._offer(dataset)
                     return dataset
         raise StorageFailed(
             f"{self._root / file.name} is next in the file log, but has changed or is gone: put it "
@@ -265,8 +278,16 @@ class FileFeed:
                 digest = self._folder.read(self._locate(name), copy.write)
             yield copies, digest
 
-    def _prepare(self, copies: Path, name: str) -> Dataset:
-        return prepare_file(copies, self._root, name, self._config, self._fitted.schema)
+    def _admit(self, copies: Path, file: FileRecord) -> tuple[Dataset, FileRecord]:
+        """Prepare a new file, and return its rows, and its record with what they have lost."""
+        prepared = self._prepare(copies, file.name, self._follow.max_bad_fraction)
+        record = replace(file, skipped_rows=prepared.skipped_rows, unused=prepared.unused)
+        return prepared.dataset, record
+
+    def _prepare(self, copies: Path, name: str, max_bad_fraction: float) -> PreparedFile:
+        return prepare_file(
+            copies, self._root, name, self._config, self._fitted.schema, max_bad_fraction
+        )
 
     def _offer(self, dataset: Dataset | None) -> None:
         """Make a dataset the current file, and delete the one before from the cache."""
@@ -319,7 +340,30 @@ class FileFeed:
             warnings["rewritten_input"] = text
             if text not in reported:
                 echo(_printable(f"warning: {self._root}: {text}"))
+        if unused := self._recently_unused():
+            warnings["unused_input"] = join_first(unused, 3, separator="; ")
         return {kind: _printable(text) for kind, text in warnings.items()}
+
+    def _recently_unused(self) -> list[str]:
+        """Return the newest message about each column that the model could not use in a recent file."""
+        messages: dict[str, str] = {}
+        for file in islice(self._learnable_files(), RECENT_FILES):
+            for column, text in file.unused.items():
+                if column not in self._follow.ignored_columns:
+                    messages.setdefault(column, f"{file.name}: {text}"[:MAX_PROBLEM_CHARS])
+        return list(messages.values())
+
+    def skipped_rows(self) -> int:
+        """Return the number of bad rows in the files that are learned; see `Feed.skipped_rows`."""
+        if self._counted_records != self._log.length:
+            self._counted_records = self._log.length
+            self._skipped_rows = sum(file.skipped_rows for file in self._learnable_files())
+        return self._skipped_rows
+
+    def _learnable_files(self) -> Iterator[FileRecord]:
+        """Yield the recorded files that are neither set aside nor excluded, the newest first."""
+        log = self._log
+        return (log.files[at] for at in reversed(log.files) if log.is_learnable(at))
 
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
         """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`.

@@ -26,7 +26,7 @@ In a classification, apply softmax to get probabilities, or the sigmoid if it is
 
 Metadata (all values are strings):
 
-    format      paramserver-model/14
+    format      paramserver-model/15
     model       JSON with these keys:
         task         classification, regression or multilabel
         shape        shape of one example; its product is the number of features
@@ -81,7 +81,7 @@ from paramserver.checkpoint import (
 from paramserver.config import PositiveInt, Section, field_error
 from paramserver.errors import BadCheckpoint, UnsupportedFormat
 
-FORMAT = StoredFormat("paramserver-model", version=14, oldest=14)
+FORMAT = StoredFormat("paramserver-model", version=15, oldest=14)
 FORMAT_PREFIX = f"{FORMAT.name}/"
 MEAN, FACTOR = "input.mean", "input.factor"
 

@@ -28,6 +28,7 @@ class FollowState:
         last_quarantined: The name of the last of them, and the reason.
         error: Why the driver cannot go on at the moment.
         warnings: A message for each other kind of health problem.
+        skipped_rows: The number of bad rows that were left out of the learned files.
     """
 
     files: Count = 0
@@ -38,6 +39,7 @@ class FollowState:
     last_quarantined: str | None = None
     error: str | None = None
     warnings: dict[str, str] = field(default_factory=dict)
+    skipped_rows: Count = 0
 
     def dump(self, file: DataFile | None) -> FollowDocument:
         """Return the status of the run while it learns `file`, or waits for one."""
@@ -50,4 +52,5 @@ class FollowState:
             "last_quarantined": self.last_quarantined,
             "error": self.error,
             "warnings": dict(self.warnings),
+            "skipped_rows": self.skipped_rows,
         }

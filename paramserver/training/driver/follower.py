@@ -87,6 +87,7 @@ class Follower:
         self._file: NewFile | None = None
         self._quarantined: tuple[int, str | None] = 0, None
         self._warnings: dict[str, str] = {}
+        self._skipped_rows = 0
         self._reported: FeedStatus | None = None
         self._call: asyncio.Future[Any] | None = None
 
@@ -190,6 +191,7 @@ class Follower:
         self._quarantined = await self._blocking(self._feed.quarantined)
         warnings = await self._blocking(self._feed.warnings)
         self._warnings = {kind: escape_controls(text) for kind, text in warnings.items()}
+        self._skipped_rows = await self._blocking(self._feed.skipped_rows)
         return file
 
     def _delete_model(self, _: Checkpoint) -> None:
@@ -246,7 +248,13 @@ class Follower:
                 version.number, name, version.score, version.restored_from, str(path.absolute())
             )
         status = FeedStatus(
-            self._spec.name, self._spec.attempt, done, *self._quarantined, error, self._warnings
+            self._spec.name,
+            self._spec.attempt,
+            done,
+            *self._quarantined,
+            error,
+            self._warnings,
+            self._skipped_rows,
         )
         if status != self._reported:
             await self._send(status)

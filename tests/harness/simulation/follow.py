@@ -154,6 +154,10 @@ class MemoryFeed:
         """See `Feed.quarantined`."""
         return len(self._bad), self._bad[-1].name if self._bad else None
 
+    def skipped_rows(self) -> int:
+        """See `Feed.skipped_rows`."""
+        return 0
+
     def warnings(self) -> dict[ProblemKind, str]:
         """See `Feed.warnings`."""
         return {}

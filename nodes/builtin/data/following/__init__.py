@@ -10,4 +10,5 @@ This is the data of ``paramserver train --follow``. `nodes.builtin.driver.feed` 
     file_log   records the order of the files before they are learned
     partitions tells the folders that are features from those that only order the files
     reading    fits the preprocessing to the first file, and applies it to every file
+    unused     finds what that preprocessing cannot use in a file
 """

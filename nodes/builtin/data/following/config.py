@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import Field, Strict
 
 from paramserver.config import Seconds, Section
 
@@ -24,9 +24,14 @@ class FollowConfig(Section):
             pauses. Objects in a store are read at once.
         fail_on_data_loss: Learn nothing more if rows that a Spark stream or a Delta table has committed
             can no longer be read, as after a vacuum. With `false`, the run warns and skips them.
+        max_bad_fraction: The largest part of a file's rows that may be skipped as malformed or invalid,
+            rounded up to whole rows. A file with more is quarantined.
+        ignored_columns: The columns about which health does not report `unused_input`.
     """
 
     enabled: bool = False
     poll: Seconds = 0.5
     settle: Annotated[float, Field(ge=0, le=86400)] = 1.0
     fail_on_data_loss: bool = True
+    max_bad_fraction: Annotated[float, Field(ge=0, le=1)] = 0.05
+    ignored_columns: Annotated[tuple[str, ...], Strict(False)] = ()

@@ -44,7 +44,7 @@ class FileRecord:
     """A file log's entry for a new file. The file is quarantined if ``problem`` is set.
 
     ``sample`` has the hashes of a few rows, and ``replaces`` the files that this one has replaced once
-    they are gone; see `rewrites`.
+    they are gone; see `rewrites`. ``skipped_rows`` and ``unused`` are those of its `PreparedFile`.
     """
 
     name: str
@@ -53,6 +53,8 @@ class FileRecord:
     problem: str | None = None
     sample: str = ""
     replaces: tuple[str, ...] = ()
+    skipped_rows: int = 0
+    unused: dict[str, str] = field(default_factory=dict)
     time: float = field(default_factory=time.time, compare=False)
 
 

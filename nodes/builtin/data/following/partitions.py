@@ -27,6 +27,14 @@ def partition_of(name: str) -> str:
     return "/".join(folder for folder in name.split("/")[:-1] if not _only_orders(folder))
 
 
+def folder_columns(name: str) -> tuple[set[str], set[str]]:
+    """Return the columns that a file's folders add: those of its partition, and those that order it."""
+    folders = [folder for folder in name.split("/")[:-1] if "=" in folder]
+    columns = {unquote(folder.partition("=")[0]): folder for folder in folders}
+    ordering = {column for column, folder in columns.items() if _only_orders(folder)}
+    return columns.keys() - ordering, ordering
+
+
 def _only_orders(folder: str) -> bool:
     key, is_column, value = unquote(folder).partition("=")
     if not is_column:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import math
 import time
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -18,11 +20,15 @@ from nodes.builtin.data.following.commits import CommitWatcher
 from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.data.following.file_log import FileLog
 from nodes.builtin.data.following.folder import Folder
+from nodes.builtin.data.following.unused import is_frequent, unused_columns, unused_values
 from nodes.builtin.data.interface import InputOptions
+from nodes.builtin.data.pipeline.values import ValueCounts
 from nodes.builtin.data.preparation.writer import BlockWriter
+from nodes.builtin.data.readers.tabular.parts import BadRows
+from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.remote.mirror import local_path
-from nodes.builtin.data.schema import Schema
+from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.sources import resolve_paths
 from nodes.builtin.data.tabular.image_paths import ImagePaths
 from nodes.builtin.data.tabular.model_inputs import read_as_trained, reading_as_trained
@@ -107,9 +113,23 @@ def file_path(root: Path, name: str) -> Path:
     return root / "**" / glob.escape(name) if "=" in str(Path(name).parent) else root / name
 
 
+class PreparedFile(NamedTuple):
+    """The training rows of a file, and what was lost on the way.
+
+    Attributes:
+        dataset: The rows.
+        skipped_rows: The number of malformed or invalid rows that were left out.
+        unused: A message for each column of which the model loses much, and under "" for whole rows.
+    """
+
+    dataset: Dataset
+    skipped_rows: int
+    unused: dict[str, str]
+
+
 def prepare_file(
-    copies: Path, root: Path, name: str, config: DataConfig, schema: Schema
-) -> Dataset:
+    copies: Path, root: Path, name: str, config: DataConfig, schema: Schema, max_bad_fraction: float
+) -> PreparedFile:
     """Preprocess all rows of a file, and write them to the data cache as training rows.
 
     Args:
@@ -118,6 +138,7 @@ def prepare_file(
         name: The file's path in both.
         config: The recipe's `data` section.
         schema: The fitted preprocessing and the classes, neither of which changes.
+        max_bad_fraction: The largest part of the rows that may be skipped.
 
     Raises:
         DataError: The content is invalid, or does not match ``schema``.
@@ -126,14 +147,19 @@ def prepare_file(
     known, path, shown = schema.tabular, file_path(copies, name), str(root / name)
     assert known is not None
     scratch = copies / ".scratch"
-    options = replace(reading_as_trained(known, config), scratch=scratch)
+    bad = BadRows()
+    counts = ValueCounts()
+    options = replace(reading_as_trained(known, config), scratch=scratch, bad_rows=bad)
     try:
         scratch.mkdir()
         with replace_in_echo(str(path), shown), replace_in_echo(str(copies), str(root)):
             source = open_files(path, options, kind=config.kind, sql=config.sql)
             if known.sample_weight is not None and match_weights(source, known) is None:
                 raise DataError(f"{shown}: has no column {known.sample_weight!r} of sample weights")
-            labeled = InputOptions(config, labeled=True)
+            unused = unused_columns(source, name, known, config)
+            if config.kind == "jsonl" and config.sql is None:
+                unused |= _add_absent_keys(source, known)
+            labeled = InputOptions(config, labeled=True, counts=counts)
             with (
                 read_as_trained(source, schema, labeled, ImagePaths(root / name)) as inputs,
                 BlockWriter(shown, config, schema) as writer,
@@ -141,8 +167,31 @@ def prepare_file(
                 for x, y in inputs.chunks:
                     assert y is not None
                     writer.add("train", x, y)
-                return writer.finish()
+                rows = inputs.rows + bad.malformed
+                skipped = bad.invalid + bad.malformed
+                example = bad.example.removeprefix(f"{copies / name}: ")
+                problem = f"{skipped:,} of {rows:,} rows are bad, such as {example}"
+                if skipped > math.ceil(max_bad_fraction * rows):
+                    raise DataError(
+                        f"{shown}: {problem}; follow.max_bad_fraction allows {max_bad_fraction:g}"
+                    )
+                if is_frequent(skipped, rows):
+                    unused[""] = problem
+                return PreparedFile(writer.finish(), skipped, unused | unused_values(counts, rows))
     except DataError as error:
         raise DataError(
             str(error).replace(str(path), shown).replace(str(copies), str(root))
         ) from None
+
+
+def _add_absent_keys(source: TabularData, known: TabularSchema) -> dict[str, str]:
+    """Make missing values of the features that no JSON object has, since Spark writes no null fields.
+
+    Returns:
+        A message for each such column, because it may as well have been renamed.
+    """
+    absent = [column for column in known.columns if column not in source.names]
+    if len(absent) == len(known.columns):
+        return {}  # it is other data, which reading refuses
+    source.add_empty_columns(absent)
+    return {column: f"no row has column {column!r}" for column in absent}

@@ -79,6 +79,15 @@ def text_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> list[str]
     return [name for name in names if any(name == p or fnmatchcase(name, p) for p in patterns)]
 
 
+def id_columns(steps: Sequence[StepConfig], names: Sequence[str]) -> set[str]:
+    """Return the columns among ``names`` whose first step makes ids, so that any cell is valid."""
+    first_steps: dict[str, StepType] = {}
+    for step in reversed(steps):
+        for pattern in step.columns or ():
+            first_steps |= {n: step.type for n in names if n == pattern or fnmatchcase(n, pattern)}
+    return {name for name, kind in first_steps.items() if kind == "ids"}
+
+
 def fit_pipeline(
     steps: Sequence[StepConfig],
     sample: pa.Table,
@@ -369,6 +378,8 @@ class _Fitter:
         kind = self._unread[name].input.kind
         if kind == "list" and "tokens" in fitter.accepts:  # the numbers are codes
             self._read(Input(name=name, kind="tokens"))
+        elif step.digits is not None:
+            self._read_inferred(name)
         elif step.type == "ids" and kind in ("number", "category", "date") and step.output is None:
             self._read(Input(name=name, kind="id"))  # which keeps all 64 bits, and is faster
         elif step.type == "ids" and kind == "text":

@@ -165,12 +165,20 @@ class Input(Section):
     def _read_codes(self, strings: pa.Array, report: ValueCounts) -> pa.Array:
         """Parse strings that are numeric category codes, such as product numbers, without rounding.
 
-        If any code has too many digits to be parsed exactly, all codes are returned as strings.
+        If any code has too many digits to be parsed exactly, all codes are returned as strings. Ids
+        have no vocabulary, so a word among them is one more id. It does not change the ids of the other
+        rows: "007" beside "u3" is still 7.
         """
         if (numbers := cells.exact_numbers(strings)) is not None:
             return numbers
-        self._read_numbers(strings, report)  # this rejects words
-        return cells.without_missing(strings)
+        codes = cells.without_missing(strings)
+        if self.kind != "id":
+            self._read_numbers(strings, report)  # this rejects words
+            return codes
+        codes = codes.cast(pa.string())
+        parsed = cells.parse_numbers(codes)
+        is_exact = np.abs(parsed) < cells.MAX_EXACT_INTEGER
+        return pc.if_else(is_exact, cells.to_text(pa.array(parsed)), codes)
 
     def _read_numbers(self, array: pa.Array, report: ValueCounts) -> Doubles:
         if is_string(array.type) and self.is_plain_number:

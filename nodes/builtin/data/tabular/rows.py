@@ -16,8 +16,9 @@ from nodes.builtin.data.config import DataConfig, Task, drop_columns_option
 from nodes.builtin.data.encoded import Encoded, Labels, Mask, invalid_weights
 from nodes.builtin.data.images.unusable import MAX_LISTED_FILES, report_unusable
 from nodes.builtin.data.label_encoding import LabelEncoder
+from nodes.builtin.data.pipeline.hashing import MISSING_ID
 from nodes.builtin.data.pipeline.inputs import Input
-from nodes.builtin.data.pipeline.values import CellError, UnusableImages, ValueCounts
+from nodes.builtin.data.pipeline.values import CellError, Ragged, UnusableImages, ValueCounts
 from nodes.builtin.data.readers.tabular.database import width_factor
 from nodes.builtin.data.readers.tabular.parsing import SKIP_ADVICE, ParsedRows
 from nodes.builtin.data.tabular import labels
@@ -30,6 +31,8 @@ CHUNK_BYTES = 4 << 20
 """The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""
 CHUNK_VALUES = 1 << 22
 """The most dense features that are computed at a time."""
+_NO_WEIGHT = "without weight"
+_INVALID = "as invalid (data.on_error)"
 
 T = TypeVar("T")
 Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
@@ -162,7 +165,9 @@ class RowReader:
         self._split_column, self._may_drop = split_column, may_drop
         self._data, self._features, self._target = data, features, target
         self._parsers = {
-            one.name: Input(name=one.name, kind="number") if one.numeric else one
+            one.name: Input(name=one.name, kind="number")
+            if one.numeric and one.kind != "id"
+            else one
             for one in inputs
             if (one.numeric or one.kind in ("number", "date")) and one.invalid == "error"
         }
@@ -244,14 +249,24 @@ class RowReader:
         ]
         if self.left_out == data.rows:
             raise DataError(f"{'; '.join(lines)}: no row remains")
+        if data.bad_rows is not None:
+            bad = [reason for reason in self._reasons if not self._is_requested(reason)]
+            data.bad_rows.invalid = self._bad_count + sum(self._reasons[reason] for reason in bad)
+            if bad:
+                row, problem = self._examples[max(bad, key=self._reasons.__getitem__)]
+                data.bad_rows.example = f"{data.locate(row)}: {problem}"
         for line in (*lines, *(f"{data.name}: {line}" for line in self.counts.lines())):
             echo(line)
+
+    def _is_requested(self, reason: str) -> bool:
+        """Return True if rows are left out for ``reason`` whatever `data.on_error` is."""
+        return reason == _NO_WEIGHT or (self._missing == "drop" and reason != _INVALID)
 
     def _complete(self, chunk: Chunk) -> Chunk:
         if (target := self._target) is not None:
             chunk, weights = self._valid(chunk, target.read_weights)
             if weights is not None:
-                chunk = self._leave_out(chunk, weights == 0, "without weight", "sample weight 0")
+                chunk = self._leave_out(chunk, weights == 0, _NO_WEIGHT, "sample weight 0")
             for name in target.names:
                 mask = labels.missing_labels(chunk.batch[name], target.encoder)
                 chunk = self._require(chunk, mask, "label", name)
@@ -297,7 +312,7 @@ class RowReader:
                     continue
                 if not self._skip:
                     raise self._cell_error(self._locate(chunk, mask), error) from None
-                chunk = self._leave_out(chunk, mask, "as invalid (data.on_error)", str(error))
+                chunk = self._leave_out(chunk, mask, _INVALID, str(error))
             except DataError as error:
                 raise DataError(f"{self._data.name}: {error}") from None
 
@@ -322,5 +337,8 @@ class RowReader:
 
 
 def _find_missing(source: Input, batch: pa.RecordBatch) -> Mask:
-    """Return a mask of the missing numbers or dates in a column; raise `CellError` for invalid ones."""
-    return np.asarray(np.isnan(np.asarray(source.read(batch[source.name], ValueCounts()))))
+    """Return a mask of a column's missing numbers, dates or ids; raise `CellError` for bad ones."""
+    value = source.read(batch[source.name], ValueCounts())
+    if isinstance(value, Ragged):
+        return np.asarray(value.indices == MISSING_ID)
+    return np.asarray(np.isnan(np.asarray(value)))

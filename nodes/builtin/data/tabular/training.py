@@ -26,9 +26,9 @@ from nodes.builtin.data.interface import InputOptions, Preparation
 from nodes.builtin.data.label_encoding import LabelEncoder, label_key
 from nodes.builtin.data.paths import find_files
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
-from nodes.builtin.data.pipeline.fitting import fit_pipeline, text_columns
+from nodes.builtin.data.pipeline.fitting import fit_pipeline, id_columns, text_columns
 from nodes.builtin.data.pipeline.inference import InferredType, infer_formats
-from nodes.builtin.data.pipeline.inputs import is_string, plain_array
+from nodes.builtin.data.pipeline.inputs import Input, is_string, plain_array
 from nodes.builtin.data.pipeline.values import Ints
 from nodes.builtin.data.preparation.splitting import TRAIN, Splitter
 from nodes.builtin.data.preparation.writer import BlockWriter
@@ -231,6 +231,10 @@ class _TrainingRows:
     ) -> None:
         self.name, self.data, self.config, self.base = name, data, config, base
         self.features = features
+        self._ids = id_columns(config.pipeline, features)
+        if base and base.schema.tabular:
+            inherited = load_pipeline(base.schema.tabular).inputs
+            self._ids.update(one.name for one in inherited if one.kind == "id")
         sample = data.sample(SAMPLE_ROWS)
         self.formats = infer_formats(
             sample,
@@ -432,7 +436,10 @@ class _TrainingRows:
             yield chunk.positions, self._split_column.read(chunk.batch)
 
     def _reader(self) -> RowReader:
-        inputs = (one.input for one in self.formats.values())
+        inputs = [one.input for one in self.formats.values()]
+        for index, one in enumerate(inputs):
+            if one.is_plain_number and one.name in self._ids:  # a word among them is no bad cell
+                inputs[index] = Input(name=one.name, kind="id", numeric=True)
         return RowReader(
             self.data,
             self.features,

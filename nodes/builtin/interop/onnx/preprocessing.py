@@ -57,8 +57,10 @@ def _unsupported_steps(pipeline: FittedPipeline) -> dict[str, list[str]]:
     found: dict[str, dict[str, None]] = {}
     for column in pipeline.schemas[-1].values():
         for step in column.steps:
-            supported = isinstance(step, _NUMERIC | DateParts | Vector | MakeIds)
-            if isinstance(step, OneHot):
+            supported = isinstance(step, _NUMERIC | DateParts | Vector)
+            if isinstance(step, MakeIds):
+                supported = step.digits is None
+            elif isinstance(step, OneHot):
                 supported = kinds[column.source] != "tokens"
             elif isinstance(step, SelectSparse):
                 indices = (*step.indices, *step.unpacked)

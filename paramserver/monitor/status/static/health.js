@@ -15,6 +15,7 @@ const KIND_LABELS = {
   shard_full: "Shard nearly full",
   under_replicated: "Under-replicated",
   peer_unreachable: "Unreachable",
+  unused_input: "Input not used",
   lone_host: "Only one host in use",
   checkpoint_failed: "Checkpoint failed",
   follow_stalled: "No new versions",

@@ -36,6 +36,7 @@ def record_status(run: TableRun, status: FeedStatus, now: float) -> None:
     follow.last_quarantined = status.last_quarantined
     follow.error = status.error
     follow.warnings = status.warnings
+    follow.skipped_rows = status.skipped_rows
     run.revision += 1
     if version is None or version.number <= (follow.version or 0):
         return

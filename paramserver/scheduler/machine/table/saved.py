@@ -115,6 +115,7 @@ class SavedFollow:
     last_quarantined: str | None
     error: str | None
     warnings: dict[str, str]
+    skipped_rows: Count
 
     @classmethod
     def of(cls, state: FollowState) -> Self:
@@ -128,6 +129,7 @@ class SavedFollow:
             last_quarantined=state.last_quarantined,
             error=state.error,
             warnings=state.warnings,
+            skipped_rows=state.skipped_rows,
         )
 
     def restore(self) -> FollowState:
@@ -141,6 +143,7 @@ class SavedFollow:
             last_quarantined=self.last_quarantined,
             error=self.error,
             warnings=dict(self.warnings),
+            skipped_rows=self.skipped_rows,
         )
 
 

@@ -135,8 +135,8 @@ class Files:
         if first is not None:
             header = "auto" if first.named else False
             config = options.config.model_copy(update={"header": header})
-            expected = [name for name in first.names if name not in keys]
-            options = replace(options, config=config, expected=expected)
+            options = replace(options, config=config, expected=first.names)
+        options = replace(options, expected=[name for name in options.expected if name not in keys])
         part = _READERS[kind](file, options)
         if keys := {key: value for key, value in keys.items() if key not in part.names}:
             part = _Partition(part, keys)

@@ -123,6 +123,10 @@ class TabularData:
         """False if a query has added, removed or possibly reordered rows."""
         return getattr(self._origin, "keeps_rows", True)
 
+    def add_empty_columns(self, names: Sequence[str]) -> None:
+        """Add columns that no part has, and that `parse` fills with missing values."""
+        self.names = (*self.names, *names)
+
     def first_values(self, name: str) -> pa.Array | None:
         """Return the first batch of values of the column ``name``, unparsed, or None if it is empty."""
         part = next(part for part in self._readable if name in part.names)

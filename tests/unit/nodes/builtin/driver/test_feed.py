@@ -130,19 +130,19 @@ def test_the_times_of_later_events_are_not_unusual(events: Path, sparse: str) ->
 
 
 def test_only_the_first_file_can_drop_a_column_with_a_bad_cell(events: Path) -> None:
-    feed = start(events)
+    feed = start(events, "data.on_error=error")
     rows = "".join(f"1,{row}.5,{row % 2}\n" for row in range(60))
     deliver(events, "1.csv", f"user_id,price,clicked\n{rows}1,C7,0\n".encode())
     assert drain(feed) == []
     assert "data.drop" not in str(feed.quarantined())
     (events / "0.csv").unlink()
     with pytest.raises(UserError, match=r"--set data\.drop=user_id,price"):
-        recipe_for(events, "data.drop=user_id")
+        recipe_for(events, "data.drop=user_id", "data.on_error=error")
 
 
 def test_a_dense_model_warns_of_its_vocabulary(events: Path) -> None:
     deliver(events, "0.csv", b"city,event_id,clicked\na,1,0\nb,2,1\na,3,1\n")
-    fitted = start(events)._fitted
+    fitted = start(events, "data.sparse=false")._fitted
     assert fitted.schema.ids is None
     assert "'city'" in check_first_fit(recipe_for(events), fitted)[0]
 
@@ -154,11 +154,11 @@ def test_defaults_suit_an_endless_run_and_outlast_the_files(events: Path) -> Non
     (events / "0.csv").unlink()
     assert recipe_for(events, resumed=recipe).dump() == recipe.dump()
     # The line about a quarantined file recommends this change.
-    check_fixed_keys(recipe.dump(), recipe_for(events, "data.on_error=skip", resumed=recipe))
+    check_fixed_keys(recipe.dump(), recipe_for(events, "follow.max_bad_fraction=1", resumed=recipe))
 
 
 def test_bad_content_is_quarantined_until_it_is_replaced(events: Path) -> None:
-    feed = start(events)
+    feed = start(events, "data.on_error=error")
     bad = {
         "1-line.csv": b"garbage",
         "3-garbage.csv": bytes(range(256)),

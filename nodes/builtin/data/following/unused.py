@@ -1,0 +1,77 @@
+"""Finds what a follow run's fitted preprocessing cannot use in a file, so that health can report it."""
+
+from __future__ import annotations
+
+import contextlib
+from fnmatch import fnmatchcase
+
+from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.following.partitions import folder_columns
+from nodes.builtin.data.pipeline.inference import infer_column
+from nodes.builtin.data.pipeline.values import Event, ValueCounts
+from nodes.builtin.data.readers.tabular.source import TabularData
+from nodes.builtin.data.schema import TabularSchema
+from nodes.errors import DataError
+from paramserver.base import suppress_echo
+
+MIN_ROWS = 10
+MIN_FRACTION = 0.01
+"""A problem is reported if it affects at least `MIN_ROWS` rows, and more than this part of a file."""
+MIN_SAMPLE_ROWS = 100
+"""In fewer rows, the id of an event cannot be told from a feature."""
+_LOST_VALUES: dict[Event, str] = {
+    "unseen": "categories that are not in the model's vocabulary",
+    "outside": "numbers that are clipped to the fitted range",
+}
+
+
+def is_frequent(count: int, rows: int) -> bool:
+    """Return True if a problem in ``count`` of a file's ``rows`` rows is more than a few outliers."""
+    return count >= MIN_ROWS and count > MIN_FRACTION * rows
+
+
+def unused_values(counts: ValueCounts, rows: int) -> dict[str, str]:
+    """Return a message for each column in which preprocessing has lost many values."""
+    return {
+        column: f"column {column!r} has {lost} in {count:,} of {rows:,} rows"
+        for event, lost in _LOST_VALUES.items()
+        for column, count in counts.counts.get(event, {}).items()
+        if is_frequent(count, rows)
+    }
+
+
+def unused_columns(
+    source: TabularData, name: str, known: TabularSchema, config: DataConfig
+) -> dict[str, str]:
+    """Return a message for each column of the file ``name`` that could be a feature, but is none.
+
+    Such a column is new, or the first fit has found no use for it. A column that the recipe leaves out
+    does not count.
+    """
+    if config.columns is not None or not (known.named and source.named):
+        return {}
+    partitions, ordering = folder_columns(name)
+    dropped = [known.names[one] if isinstance(one, int) else one for one in config.drop]
+    expected = {*known.columns, *known.labels, known.sample_weight, config.split_by_group}
+    expected.update(ordering, dropped)
+    patterns = [f"{column}.*" for column in dropped]
+    patterns += [
+        pattern for step in config.pipeline if step.type == "drop" for pattern in step.columns or ()
+    ]
+    unread = [
+        column
+        for column in source.names
+        if column not in expected and not any(fnmatchcase(column, one) for one in patterns)
+    ]
+    useful = [column for column in unread if column not in known.names or column in partitions]
+    if left_out := [column for column in unread if column not in useful]:
+        # A column that the model does not read must not cost the file.
+        with (
+            contextlib.suppress(DataError),
+            suppress_echo(),
+            source.parse(left_out, any_type=True, head=True) as head,
+        ):
+            sample = head.sample(head.rows)
+            if len(sample) >= MIN_SAMPLE_ROWS:
+                useful += [one for one in left_out if not infer_column(one, sample[one]).unusable]
+    return {column: f"the model does not read column {column!r}" for column in useful}
