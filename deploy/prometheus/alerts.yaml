@@ -124,6 +124,14 @@ groups:
           summary: Rows that a follow run has learned were replaced, updated or deleted.
           description: "`paramserver status` names the file or the table's version."
 
+      - alert: ParamserverAnomalousInput
+        expr: max by (job) (paramserver_health_problems{kind="anomalous_input"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: A follow run has files with unusual labels or scores.
+          description: "`paramserver runs review` says why, and accepts or excludes them."
+
       - alert: ParamserverBadInput
         expr: max by (job) (paramserver_health_problems{kind="bad_input"}) > 0
         for: 10m

@@ -66,6 +66,8 @@ tests:
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="rewritten_input", peer=""}'
         values: 0x19 1x20
+      - series: 'paramserver_health_problems{job="lab", instance="a", kind="anomalous_input", peer=""}'
+        values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="bad_input", peer=""}'
         values: 0x19 1x20
       - series: 'paramserver_health_problems{job="lab", instance="a", kind="follow_stalled", peer=""}'
@@ -117,6 +119,14 @@ tests:
             exp_annotations:
               summary: "Rows that a follow run has learned were replaced, updated or deleted."
               description: "`paramserver status` names the file or the table's version."
+      - { eval_time: 20m, alertname: ParamserverAnomalousInput }
+      - eval_time: 21m
+        alertname: ParamserverAnomalousInput
+        exp_alerts:
+          - exp_labels: { job: lab, severity: warning }
+            exp_annotations:
+              summary: "A follow run has files with unusual labels or scores."
+              description: "`paramserver runs review` says why, and accepts or excludes them."
       - { eval_time: 29m, alertname: ParamserverBadInput }
       - eval_time: 30m
         alertname: ParamserverBadInput

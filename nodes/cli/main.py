@@ -15,6 +15,7 @@ RUNS = {
     "remove-host": Command("nodes.cli.runs.hosts:remove", "Take a machine out of a run over SSH."),
     "versions": Command("nodes.cli.runs.versions:versions", "List the versions of a follow run."),
     "rollback": Command("nodes.cli.runs.versions:rollback", "Return a follow run to a version."),
+    "review": Command("nodes.cli.runs.versions:review", "Accept or exclude held files."),
     "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),
     "download": Command("nodes.cli.runs.files:download", "Copy a detached run to this machine."),
     "upload": Command("nodes.cli.runs.files:upload", "Copy a run to an object store."),

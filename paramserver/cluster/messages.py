@@ -99,6 +99,7 @@ ProblemKind = Literal[
     "bad_input",
     "rewritten_input",
     "unused_input",
+    "anomalous_input",
     "lone_host",
     "slow_link",
     "replay_mismatch",

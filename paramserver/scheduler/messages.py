@@ -1064,16 +1064,17 @@ class DataFile(NamedTuple):
 
 
 @message(3037)
-class LearnFile(RequestMessage[Ack]):
-    """Ask the scheduler of a follow run to score `file` and then train on it.
+class StartFilePass(RequestMessage[Ack]):
+    """Ask the scheduler of a follow run to score `file`, or with `trains` to train on it.
 
-    The request is ignored unless the run has learned exactly `files` files, so it is safe to retry.
+    The request is ignored unless the attempt has made exactly `passes` passes, so it is safe to retry.
     """
 
     run: str
     attempt: int
-    files: int
+    passes: int
     file: DataFile
+    trains: bool
 
 
 class VersionDone(NamedTuple):

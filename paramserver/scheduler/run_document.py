@@ -325,6 +325,7 @@ class FollowDocument(TypedDict):
     Attributes:
         version: The newest version; None until the first is committed.
         files: The number of files that were learned since the first fit.
+        passes: The number of passes, to score or to learn a file, that this attempt has started.
         file: The file that is being scored or learned.
         scores: The scores of the most recent files, the oldest first.
         quarantined: The number of files that were set aside.
@@ -336,6 +337,7 @@ class FollowDocument(TypedDict):
 
     version: int | None
     files: int
+    passes: int
     file: str | None
     scores: list[FileScore]
     quarantined: int

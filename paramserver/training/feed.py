@@ -51,8 +51,13 @@ class Feed(Protocol):
         must offer its blobs until the next call. After a restart or a rollback, ``after`` goes back.
         """
 
-    def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
-        """Merge the workers' statistics of a file into a few metrics; see `Task.test_report`."""
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+        """Decide from the workers' statistics whether to learn a file; see `Task.test_report`.
+
+        Returns:
+            A few metrics of the file, or None if it is held back, so that `next_file` skips it. The
+            decision is durable.
+        """
 
     def quarantine(self, file: NewFile, reason: str) -> None:
         """Durably set aside a file that has led to NaN or infinity, and tell the user."""

@@ -58,6 +58,16 @@ def test_daily_ratings(tmp_path: Path, data_dir: Path) -> None:
     for day, table in enumerate(tables):
         (events / f"day-{day}.csv").write_text(csv_text(table))
     command = "train", "events", "--label", "liked", "--follow", "--output", "run"
+    # The guard must hold back these copies, and no real day.
+    large = [day for day, table in enumerate(tables[:-1]) if day > 5 and len(table["liked"]) >= 800]
+    assert large
+    for day in large:
+        for fault, liked in (
+            ("flipped", 1 - tables[day]["liked"]),
+            ("zero", 0 * tables[day]["liked"]),
+        ):
+            bad = csv_text(tables[day] | {"liked": liked})
+            (events / f"day-{day - 1}x-{fault}.csv").write_text(bad)
     keep_all, reader = f"--set=checkpoint.keep_versions={len(tables)}", VersionReader(output)
     with Running("paramserver", *command, keep_all, cwd=tmp_path) as training:
         training.wait_until(lambda: f"version {len(tables)}" in training.stderr, 600)
@@ -65,6 +75,7 @@ def test_daily_ratings(tmp_path: Path, data_dir: Path) -> None:
         training.process.wait(60)
 
     scores = {listed.version.file: listed.version.score for listed in reader.list()}
+    assert training.stderr.count("runs review`: ") == 2 * len(large)
     predictions = []
     for day, table in enumerate(tables[1:], 1):  # version N has learned the days before day N
         name = f"day-{day}.csv"

@@ -14,6 +14,7 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from posixpath import dirname
+from typing import Any
 
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.blocks.serving import BlockFiles
@@ -24,6 +25,7 @@ from nodes.builtin.data.following.file_log import (
     FileRecord,
     RollbackRecord,
     SkipRecord,
+    VerdictRecord,
     select_files,
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
@@ -35,17 +37,20 @@ from nodes.builtin.data.following.reading import (
     wait_for_first_file,
     watch,
 )
+from nodes.builtin.data.following.review import describe_anomalies, judge_file, review_files
 from nodes.builtin.data.following.rewrites import compare_rows, rewrite_warnings
 from nodes.builtin.data.pretrained import Pretrained
+from nodes.builtin.driver.file_summary import summarize_file
 from nodes.builtin.driver.resume import inherited_schema
-from nodes.builtin.driver.task import merge_metrics
+from nodes.builtin.driver.task import merge_payloads
+from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
 from nodes.run import Cache
 from paramserver.base import content_hash, echo, join_first, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
 from paramserver.cluster.messages import ProblemKind
-from paramserver.errors import StorageFailed, UserError
+from paramserver.errors import ParamserverError, StorageFailed, UserError
 from paramserver.training import NewFile
 from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 
@@ -90,6 +95,7 @@ class FileFeed:
         self._skipped_rows = 0
         self._counted_records = 0  # the log's length when `_skipped_rows` was summed
         self.poll_interval = recipe.follow.poll
+        self._holds = recipe.follow.guard == "hold"
         self.blobs = BlockFiles()
         self._current: Dataset | None = None
         self._changed: dict[str, FileStamp] = {}  # the files that have changed after they were read
@@ -158,6 +164,7 @@ class FileFeed:
     def next_file(self, after: int) -> NewFile | None:
         """Return the first learnable file after a position, if there is one; see `Feed.next_file`."""
         self._offer(None)
+        self._log.catch_up()
         while True:
             recorded = filter(self._log.is_learnable, range(after + 1, self._log.length))
             if (position := next(recorded, None)) is not None:
@@ -302,10 +309,32 @@ class FileFeed:
         same_size = stamp is not None and stamp.size == file.stamp.size
         return same_size and self._folder.read(name) == file.hash
 
-    def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
-        """Return the main metrics of a file from the workers' statistics; see `Feed.score`."""
-        metrics = merge_metrics(self._fitted.schema, payloads, file.examples)
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+        """Return the main metrics of a file, or None if it is held back; see `Feed.judge`."""
+        schema = self._fitted.schema
+        path = self._root / file.name
+        try:
+            state = merge_payloads(schema, payloads, file.examples)
+            metrics: dict[str, Any] = compute_metrics(schema, state)
+            summary = summarize_file(schema, state, metrics)
+        except (ParamserverError, ArithmeticError) as error:
+            echo(f"warning: {path} has no detailed score, so the guard cannot judge it: {error}")
+            return {}
+        verdict = judge_file(self._log, file.position, summary, holds=self._holds)
+        if verdict.is_held:
+            echo(f"warning: quarantined {path} until `paramserver runs review`: {verdict.anomaly}")
+            return None
+        if verdict.anomaly is not None:
+            echo(f"warning: learning the unusual file {path}: {verdict.anomaly}")
         return {name: metrics[name] for name in SCORES if metrics.get(name) is not None}
+
+    def review(
+        self, accept: Sequence[str], exclude: Sequence[str]
+    ) -> tuple[list[str], list[str], dict[str, VerdictRecord]]:
+        """Review unusual files, and return those accepted, excluded and left; see `review_files`."""
+        self._log.load(self.start)
+        accepted, excluded = review_files(self._log, accept, exclude, self._is_intact)
+        return accepted, excluded, self._log.unreviewed
 
     def quarantine(self, file: NewFile, reason: str) -> None:
         """Record that training has failed on a file; see `Feed.quarantine`."""
@@ -316,7 +345,7 @@ class FileFeed:
     def quarantined(self) -> tuple[int, str | None]:
         """Return the number of quarantined files, and the name and problem of the last one.
 
-        Files that were since replaced, deleted or excluded are left out.
+        Files that were since replaced, deleted or excluded are left out, and `warnings` has held ones.
 
         A file that has changed after it was read counts too, because its new rows are not learned.
         """
@@ -325,6 +354,8 @@ class FileFeed:
             if self._watcher.files.get(name) == stamp:
                 count, last = count + 1, _printable(f"{name}: {_CHANGED}")
         for position, problem in log.problems.items():
+            if log.is_held(position):
+                continue
             name = log.files[position].name
             is_there = log.positions[name] == position and self._watcher.exists(self._locate(name))
             if is_there and name not in log.excluded:
@@ -342,6 +373,8 @@ class FileFeed:
                 echo(_printable(f"warning: {self._root}: {text}"))
         if unused := self._recently_unused():
             warnings["unused_input"] = join_first(unused, 3, separator="; ")
+        if unusual := describe_anomalies(self._log, self._watcher.files):
+            warnings["anomalous_input"] = unusual
         return {kind: _printable(text) for kind, text in warnings.items()}
 
     def _recently_unused(self) -> list[str]:
@@ -387,12 +420,17 @@ class FileFeed:
         skipped = log.excluded.union(excluded)
         lost = []
         retried = []
+        # A verdict stands unless its model had learned a file that is now excluded.
+        undone = filter(log.is_learnable, (log.positions.get(name, -1) for name in excluded))
+        first_undone = min(undone, default=log.length)
         for at, file in log.files.items():
             if at <= position or file.name in skipped or file.problem is not None:
                 continue
+            has_failed = at in log.problems and not log.is_held(at)
+            is_retried = (has_failed or at > first_undone) and log.positions[file.name] == at
             if at not in log.problems and not self._is_intact(file):
                 lost.append(file.name)
-            elif at in log.problems and log.positions[file.name] == at and self._is_intact(file):
+            elif is_retried and (at not in log.problems or self._is_intact(file)):
                 retried.append(at)
         if lost:
             raise UserError(

@@ -14,7 +14,7 @@ from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.data.images.augmentation import with_augmentation
 from nodes.builtin.driver.sanity_checks import sample_loss, untrained_loss
 from nodes.builtin.inference.baseline import find_warnings
-from nodes.builtin.inference.metric_state import deserialize_state, merge_states
+from nodes.builtin.inference.metric_state import MetricState, deserialize_state, merge_states
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.models.file import DATA_KEY, read_model, write_model
 from nodes.builtin.models.pretraining.plan import Pretraining
@@ -271,7 +271,7 @@ class RecipeTask:
     def test_report(self, payloads: Sequence[bytes]) -> dict[str, Any]:
         """Return the model's metrics on the test set; see `Task.test_report`."""
         schema = self.dataset.schema
-        metrics = merge_metrics(schema, payloads, len(self.dataset.test))
+        metrics = compute_metrics(schema, merge_payloads(schema, payloads, len(self.dataset.test)))
         warnings = find_warnings(schema, metrics, weighted=self.class_weights is not None)
         return without_long_lists(metrics) | {"warnings": warnings}
 
@@ -286,8 +286,8 @@ class RecipeTask:
         return RecipeSolver(self.recipe.train, self.model, spec, peer, checkpoint)
 
 
-def merge_metrics(schema: Schema, payloads: Sequence[bytes], examples: int) -> dict[str, Any]:
-    """Compute the metrics of ``examples`` test examples from the statistics that workers reported.
+def merge_payloads(schema: Schema, payloads: Sequence[bytes], examples: int) -> MetricState:
+    """Merge the statistics that workers have reported of ``examples`` test examples.
 
     Raises:
         DataError: The statistics are malformed or incomplete.
@@ -297,7 +297,7 @@ def merge_metrics(schema: Schema, payloads: Sequence[bytes], examples: int) -> d
     state = merge_states([deserialize_state(payload, schema) for payload in payloads])
     if state.rows != examples * schema.positions:
         raise DataError(f"workers evaluated {state.rows:,} rows of {examples:,} test examples")
-    return compute_metrics(schema, state)
+    return state
 
 
 def without_long_lists(metrics: dict[str, Any]) -> dict[str, Any]:

@@ -278,7 +278,8 @@ class Recipe(RunSettings, _LeadingKeys):
     LOCATION_KEYS: ClassVar[str] = rf"{RunSettings.LOCATION_KEYS}|data\.({'|'.join(PATH_KEYS)})$"
     MUTABLE_KEYS: ClassVar[str] = (
         rf"{RunSettings.MUTABLE_KEYS}|early_stopping\.|staleness$|pretrain\.(learning_rate|momentum)$"
-        r"|follow\.(poll|settle|fail_on_data_loss|max_bad_fraction|ignored_columns)$|data\.on_error$"
+        r"|follow\.(poll|settle|guard|fail_on_data_loss|max_bad_fraction|ignored_columns)$"
+        r"|data\.on_error$"
         r"|train\.(epochs|batch_size|learning_rate|warmup|momentum|beta1|beta2|decay|epsilon"
         r"|weight_decay|l1|reset_every|pull_every|clip_value|clip_norm)(\.|$)"
     )

@@ -15,7 +15,6 @@ from paramserver.scheduler.messages import (
     FeedStatus,
     FetchEvalStats,
     Heartbeat,
-    LearnFile,
     Leave,
     Report,
     ReportLink,
@@ -28,6 +27,7 @@ from paramserver.scheduler.messages import (
     SetTurnedAway,
     SetWorkerEnabled,
     SolverStepDone,
+    StartFilePass,
     StopRun,
     TakeSnapshot,
 )
@@ -132,7 +132,7 @@ ControlRequest = (
     | SetLearningRate
     | SetWorkerEnabled
     | SolverStepDone
-    | LearnFile
+    | StartFilePass
     | FeedStatus
     | SetTurnedAway
 )

@@ -21,6 +21,7 @@ class FollowState:
     Attributes:
         files: The number of files that the weights have learned since the first fit.
         examples: The number of examples in the last of those files.
+        passes: The number of passes over files that this attempt has started. It is not stored.
         version: The newest version that the driver has reported. A version is reported after its
             commit, so its own checkpoint has the version and the scores before it.
         scores: The scores of the most recent files, the oldest first.
@@ -33,6 +34,7 @@ class FollowState:
 
     files: Count = 0
     examples: Count = 0
+    passes: Count = 0
     version: Count | None = None
     scores: Annotated[list[FileScore], Field(max_length=MAX_SCORES)] = field(default_factory=list)
     quarantined: Count = 0
@@ -46,6 +48,7 @@ class FollowState:
         return {
             "version": self.version,
             "files": self.files,
+            "passes": self.passes,
             "file": file.name if file is not None else None,
             "scores": list(self.scores),
             "quarantined": self.quarantined,

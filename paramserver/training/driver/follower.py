@@ -22,9 +22,9 @@ from paramserver.base import POLL_INTERVAL, Backoff, Notifier, escape_controls
 from paramserver.checkpoint import MODEL_FILE, Checkpoint, Version, open_directory, parse_location
 from paramserver.client import SCHEDULER_UNAVAILABLE
 from paramserver.config import Phase, TableRunSpec
-from paramserver.errors import Diverged, Moved, NonFinite, ParamserverError, TryAgain, UserError
+from paramserver.errors import Diverged, Moved, NonFinite, TryAgain, UserError
 from paramserver.scheduler import RunDocument
-from paramserver.scheduler.messages import DataFile, FeedStatus, LearnFile, VersionDone
+from paramserver.scheduler.messages import DataFile, FeedStatus, StartFilePass, VersionDone
 from paramserver.training.context import PeerContext
 from paramserver.training.driver.plan import Plan
 from paramserver.training.driver.rollback import apply_rollback
@@ -85,6 +85,7 @@ class Follower:
         self._state: RunDocument | None = None
         self._changes = Notifier()
         self._file: NewFile | None = None
+        self._passes = 0
         self._quarantined: tuple[int, str | None] = 0, None
         self._warnings: dict[str, str] = {}
         self._skipped_rows = 0
@@ -111,7 +112,7 @@ class Follower:
             Rewound: The run was rolled back, or a file has made its table overflow.
             LockLost: Another driver has taken over.
         """
-        files, score = await self._wait_until_learned(0)
+        score = await self._wait_for_pass()
         if self.newest is None:
             await self._commit(
                 Version(position=self._feed.start, examples=self._spec.examples, score=score)
@@ -121,18 +122,33 @@ class Follower:
             await self._blocking(self._saver.delete_leftovers)
         while True:
             file = self._file = await self._wait_for_file()
-            data = DataFile(escape_controls(file.name), file.fingerprint, file.examples)
-            await self._send(LearnFile(self._spec.name, self._spec.attempt, files, data))
-            files, score = await self._wait_until_learned(files + 1)
-            score |= await self._score(file)
-            version = Version(
-                file=file.name, position=file.position, examples=file.examples, score=score
-            )
-            try:
-                await self._commit(version)
-            except NonFinite as error:
-                await self._quarantine(file, str(error))
+            await self._learn(file)
             self._file = None
+
+    async def _learn(self, file: NewFile) -> None:
+        """Score a file. Unless the feed then holds it back, train on it and commit a version."""
+        score = await self._pass_over(file, trains=False)
+        payloads = await self._retry(partial(self._fetch_payloads, file.examples))
+        details = await self._retry(partial(self._blocking, self._feed.judge, file, payloads))
+        if details is None:
+            return
+        score |= {name: float(value) for name, value in details.items() if math.isfinite(value)}
+        await self._pass_over(file, trains=True)
+        version = Version(
+            file=file.name, position=file.position, examples=file.examples, score=score
+        )
+        try:
+            await self._commit(version)
+        except NonFinite as error:
+            await self._quarantine(file, str(error))
+
+    async def _pass_over(self, file: NewFile, *, trains: bool) -> dict[str, float]:
+        data = DataFile(escape_controls(file.name), file.fingerprint, file.examples)
+        await self._send(
+            StartFilePass(self._spec.name, self._spec.attempt, self._passes, data, trains)
+        )
+        self._passes += 1
+        return await self._wait_for_pass()
 
     async def settle(self) -> None:
         """Wait for any blocking call that is still running on a thread after `run` was cancelled.
@@ -153,13 +169,13 @@ class Follower:
                 f"run {self._spec.name} was rolled back while it started: resume it again"
             )
 
-    async def _wait_until_learned(self, files: int) -> tuple[int, dict[str, float]]:
-        """Wait until the run holds after at least ``files`` files; return the count and the score."""
+    async def _wait_for_pass(self) -> dict[str, float]:
+        """Wait for the end of the first fit and of all requested passes; return the last score."""
         while True:  # the driver cancels this wait if the run ends or is unreachable
             state = self._state
             follow = state["follow"] if state and state["phase"] == Phase.WAIT.value else None
-            if state and follow and follow["files"] >= files:
-                return follow["files"], dict(state["test_metrics"])
+            if state and follow and follow["passes"] >= self._passes:
+                return dict(state["test_metrics"])
             await self._changes.until(partial(self._differs_from, state), self._spec.timeout)
 
     def _differs_from(self, state: RunDocument | None) -> bool:
@@ -198,16 +214,6 @@ class Follower:
         """Delete the model file of an earlier stop, because it may have learned what is undone."""
         run = parse_location(self._plan.url) if self._plan.url else self._output
         open_directory(run).delete([MODEL_FILE])
-
-    async def _score(self, file: NewFile) -> dict[str, float]:
-        """Return the feed's detailed metrics of a file; a failure only logs a warning."""
-        payloads = await self._retry(partial(self._fetch_payloads, file.examples))
-        try:
-            score = await self._blocking(self._feed.score, file, payloads)
-        except (ParamserverError, ArithmeticError) as error:
-            log.warning("could not compute the detailed score of %s: %s", file.name, error)
-            return {}
-        return {name: float(value) for name, value in score.items() if math.isfinite(value)}
 
     async def _commit(self, version: Version) -> None:
         async def commit() -> None:
@@ -260,7 +266,7 @@ class Follower:
             await self._send(status)
             self._reported = status
 
-    async def _send(self, message: LearnFile | FeedStatus) -> None:
+    async def _send(self, message: StartFilePass | FeedStatus) -> None:
         """Send a request to the scheduler, through failovers. The driver bounds the wait."""
         peer, spec, backoff = self._peer, self._spec, Backoff()
         while True:

@@ -50,6 +50,8 @@ from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import MAX_RESTARTS, ArithmeticTask
 
 RUN_TIMEOUT = 600.0
+UNUSUAL_EXAMPLES = (BATCH_SIZE + 2, 2 * BATCH_SIZE + 4, 3 * BATCH_SIZE + 1)
+"""The feed holds back the files of these sizes, once they are scored."""
 OWN_FAULTS = ("kill driver", "stop driver", "rollback", "rollback", "feed outage")
 
 
@@ -121,6 +123,7 @@ class MemoryFeed:
     Attributes:
         files: The files that have arrived.
         reached: The greatest position that a driver has come to.
+        held: The names of the files that were held back.
         is_down: True during an outage.
     """
 
@@ -130,6 +133,7 @@ class MemoryFeed:
         self.files: list[NewFile] = []
         self.reached, self.is_down = 0, False
         self._excluded: set[str] = set()
+        self.held: set[str] = set()
         self._bad: list[NewFile] = []
 
     def next_file(self, after: int) -> NewFile | None:
@@ -138,12 +142,17 @@ class MemoryFeed:
             raise StorageFailed("the files are unreachable")
         for file in self.files[after:]:
             self.reached = max(self.reached, file.position)
-            if file.name not in self._excluded and file not in self._bad:
+            if file.name not in self._excluded | self.held and file not in self._bad:
                 return file
         return None
 
-    def score(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float]:
-        """Return a metric that is not finite, which must be left out."""
+    def judge(self, file: NewFile, payloads: Sequence[bytes]) -> Mapping[str, float] | None:
+        """Hold a file back, or return a metric that is not finite, which must be left out."""
+        if self.is_down:
+            raise StorageFailed("the file log is unreachable")
+        if file.examples in UNUSUAL_EXAMPLES:
+            self.held.add(file.name)
+            return None
         return {"auc": np.nan}
 
     def quarantine(self, file: NewFile, reason: str) -> None:
@@ -317,6 +326,8 @@ async def run_follow_scenario(
         await supervising
     events["quarantined files"] += status["quarantined"]
     good = [file for file in files if file[0] < NAN_GRADIENT and str(file[0]) not in run.excluded]
+    good = [file for file in good if file[1] not in UNUSUAL_EXAMPLES]
+    events["held files"] += len(run.feed.held)
     _check_model(spec, good, status, directory / MODEL_FILE)
     for member in (*cluster.members, cluster.host):
         await member.leave()

@@ -6,8 +6,11 @@ import json
 import re
 import shutil
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from tests.harness.command import error_line, run_in_process
 from tests.harness.follow_files import OPTIONS, clicks, deliver, newest, stop_at
@@ -54,6 +57,30 @@ def test_a_restart_and_an_undo_give_the_model_of_the_good_files(tmp_path: Path) 
     with follow(tmp_path, "clean", "--peers", "1") as command:
         clean = tmp_path / stop_at(command, tmp_path / "clean", 4)["model_file"]
     assert clean.read_bytes() == (run / clean.name).read_bytes()
+
+
+def test_a_held_file_leaves_no_trace_until_it_is_accepted(tmp_path: Path) -> None:
+    events = tmp_path / "events"
+    run = tmp_path / "clicks"
+
+    def runs(*words: str) -> Any:
+        return json.loads(
+            run_in_process("paramserver", "runs", *words, "--json", cwd=tmp_path).stdout
+        )
+
+    for day in (*range(6), 7):
+        deliver(events, f"{day}.csv", clicks(day, 300))
+    deliver(events, "6.csv", clicks(6, 300).replace(b",1\n", b",0\n"))
+    with follow(tmp_path, "clicks") as command:
+        command.wait_until(lambda: newest(run).file == "7.csv")
+        (held,) = runs("review", "clicks")["files"]
+        assert (held["file"], held["state"], newest(run).number) == ("6.csv", "held", 7)
+        runs("review", "clicks", "--accept", "events")
+        command.wait_until(lambda: newest(run).file == "6.csv")
+        runs("export", "clicks", "--output", "before.safetensors")
+        runs("rollback", "clicks", "--to", "6")  # this time, 6.csv is not scored before 7.csv
+        model = tmp_path / stop_at(command, run, 11)["model_file"]
+    np.testing.assert_equal(load_file(model), load_file(tmp_path / "before.safetensors"))
 
 
 def test_a_dense_warm_start_on_a_standing_cluster(tmp_path: Path) -> None:

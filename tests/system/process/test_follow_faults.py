@@ -18,6 +18,7 @@ from tests.harness.follow_files import OPTIONS, deliver
 from tests.harness.process import Running, run, wait_for_exit
 
 TRAIN = ("train", "events", *OPTIONS, "--resume", "auto", "--batch-size", "32")
+WARN = "--set=follow.guard=warn"  # so that the poisoned file is learned
 FILES_PER_KILL = 3
 
 
@@ -92,7 +93,7 @@ def test_kills_and_an_undone_file_do_not_change_the_model(
     with contextlib.ExitStack() as stack:
 
         def start(output: Path, *peers: str) -> Running:
-            command = *TRAIN, *peers, "--output", output.name
+            command = *TRAIN, WARN, *peers, "--output", output.name
             return stack.enter_context(Running("paramserver", *command, cwd=tmp_path))
 
         trainer = start(output, *peers)

@@ -13,7 +13,7 @@ import pytest
 from paramserver.checkpoint import Checkpoint, RunLog, VersionReader, open_log
 from paramserver.errors import BlobUnavailable, StorageFailed, TryAgain, UserError
 from paramserver.monitor.events.progress import format_activity
-from paramserver.scheduler.messages import DataFile, LearnFile
+from paramserver.scheduler.messages import DataFile, StartFilePass
 from paramserver.training import NewFile, RunDirectory, roll_back
 from paramserver.training.driver.rollback import apply_rollback, read_answer, request_rollback
 from tests.harness.simulation.cluster import Cluster
@@ -42,6 +42,7 @@ def test_the_model_is_that_of_one_pass_over_the_good_files(seeds: range) -> None
         if result.failure is not None
     )
     assert any(result.events.get("rollbacks") for result in results)
+    assert any(result.events.get("held files") for result in results)
     assert any(result.events.get("quarantined files") for result in results)
 
 
@@ -86,7 +87,7 @@ def test_waiting_is_healthy_but_bad_files_and_outages_are_not(tmp_path: Path) ->
     async def check(run: FollowedRun, cluster: Cluster) -> None:
         host = await cluster.host.running()
         await asyncio.sleep(5)
-        repeated = LearnFile("run", 1, 0, DataFile("1", "1", 16))
+        repeated = StartFilePass("run", 1, 0, DataFile("1", "1", 16), trains=True)
         await host.pool.request(host.runs.address("run"), repeated, timeout=2.0)
         await asyncio.sleep(15)
         assert (state := run.state) is not None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field, Strict
 
@@ -27,6 +27,9 @@ class FollowConfig(Section):
         max_bad_fraction: The largest part of a file's rows that may be skipped as malformed or invalid,
             rounded up to whole rows. A file with more is quarantined.
         ignored_columns: The columns about which health does not report `unused_input`.
+        guard: What happens to a file whose labels or scores are far from those of recent files. With
+            "hold", it waits for `paramserver runs review`. With "warn", it is learned. Health reports
+            it either way.
     """
 
     enabled: bool = False
@@ -35,3 +38,4 @@ class FollowConfig(Section):
     fail_on_data_loss: bool = True
     max_bad_fraction: Annotated[float, Field(ge=0, le=1)] = 0.05
     ignored_columns: Annotated[tuple[str, ...], Strict(False)] = ()
+    guard: Literal["hold", "warn"] = "hold"

@@ -27,6 +27,8 @@ from posixpath import dirname
 from pydantic import TypeAdapter
 
 from nodes.builtin.data.following.folder import FileStamp
+from nodes.builtin.data.following.guard import FileSummary
+from nodes.builtin.data.following.partitions import partition_of
 from paramserver.base import StoredFormat, did_you_mean
 from paramserver.checkpoint import open_directory
 from paramserver.errors import BadCheckpoint, UserError
@@ -102,15 +104,44 @@ class FailureRecord:
 class RollbackRecord:
     """A file log's entry for a rollback.
 
-    The files named in ``excluded`` are never learned again. Those at the positions ``retried`` had
-    failed, and leave the quarantine.
+    The files named in ``excluded`` are never learned again. Those at the positions ``retried`` leave
+    the quarantine, and the guard judges them anew.
     """
 
     excluded: tuple[str, ...]
     retried: tuple[int, ...]
 
 
-Record = FileRecord | SkipRecord | DeltaRecord | FailureRecord | RollbackRecord
+@dataclass(frozen=True, slots=True)
+class VerdictRecord:
+    """A file log's entry with the guard's verdict on the file at ``position``."""
+
+    position: int
+    summary: FileSummary
+    anomaly: str | None
+    is_held: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ReviewRecord:
+    """A file log's entry with which the user accepts or excludes the unusual file at ``position``.
+
+    The run may be past a held file, so an accepted one is learned at the position of this record.
+    """
+
+    position: int
+    is_accepted: bool
+
+
+Record = (
+    FileRecord
+    | SkipRecord
+    | DeltaRecord
+    | FailureRecord
+    | RollbackRecord
+    | VerdictRecord
+    | ReviewRecord
+)
 _RECORDS = TypeAdapter[Record](Record)
 
 
@@ -135,8 +166,12 @@ class FileLog:
         duplicates: The duplicate that stands in for a vanished file, by that file's name.
         commits: The versions of a Delta table that were read.
         changes: Those of them that have a warning.
-        problems: The reason for each quarantined position.
+        problems: The reason for each quarantined or held position.
         excluded: The names that are never learned again.
+        partitions: The positions of the files of each partition, in order.
+        verdicts: The guard's verdicts, by position.
+        unreviewed: The verdicts of the unusual files that were not reviewed or replaced, by name.
+        accepted: The positions of the unusual files that the user has accepted.
     """
 
     def __init__(self, run: Path) -> None:
@@ -156,6 +191,10 @@ class FileLog:
         self.changes: list[DeltaRecord] = []
         self.problems: dict[int, str] = {}
         self.excluded: set[str] = set()
+        self.partitions: dict[str, list[int]] = {}
+        self.verdicts: dict[int, VerdictRecord] = {}
+        self.unreviewed: dict[str, VerdictRecord] = {}
+        self.accepted: set[int] = set()
 
     def start(self, first: FileRecord) -> None:
         """Begin a new log with the record ``first``, and delete any records that are there.
@@ -176,6 +215,11 @@ class FileLog:
                         raise self._damaged(self.length, "no such file")
                     self._apply(record)
 
+    def catch_up(self) -> None:
+        """Read the records that other processes have appended."""
+        while (record := self._read(self.length)) is not None:
+            self._apply(record)
+
     def append(self, record: Record) -> bool:
         """Append a record atomically, and return True if it was stored.
 
@@ -193,7 +237,7 @@ class FileLog:
         return winner == record  # an earlier try may have succeeded without a reply
 
     def is_learnable(self, position: int) -> bool:
-        """Return True if a position has a file that is neither quarantined nor excluded."""
+        """Return True if a position has a file that is not quarantined, held or excluded."""
         file = self.files.get(position)
         return file is not None and position not in self.problems and file.name not in self.excluded
 
@@ -201,10 +245,14 @@ class FileLog:
         """Return the name under which the content of a recorded file was last seen."""
         return self.duplicates.get(name, name)
 
+    def is_held(self, position: int) -> bool:
+        """Return True if the guard has held back the file at a position."""
+        return position in self.verdicts and self.verdicts[position].is_held
+
     def _apply(self, record: Record) -> None:
         match record:
             case FileRecord():
-                self.files[self.length], self.positions[record.name] = record, self.length
+                self._add(record)
                 if record.problem is not None:
                     self.problems[self.length] = record.problem
                 else:
@@ -220,9 +268,17 @@ class FileLog:
             case FailureRecord():
                 self.problems[record.position] = record.problem
             case RollbackRecord():
-                self.excluded.update(record.excluded)
+                self._exclude(record.excluded)
                 for position in record.retried:
-                    self.problems.pop(position, None)
+                    self._retry(position)
+            case VerdictRecord():
+                self.verdicts[record.position] = record
+                if record.anomaly is not None:
+                    self.unreviewed[self.files[record.position].name] = record
+                    if record.is_held:
+                        self.problems[record.position] = record.anomaly
+            case ReviewRecord():
+                self._review(record)
         self.length += 1
 
     def _index(self, file: FileRecord) -> None:
@@ -234,6 +290,33 @@ class FileLog:
             self.samples += bytes.fromhex(file.sample)
         if file.replaces:
             self.replacements.append(file)
+
+    def _add(self, file: FileRecord) -> None:
+        self.files[self.length] = file
+        self.positions[file.name] = self.length
+        self.partitions.setdefault(partition_of(file.name), []).append(self.length)
+        self.unreviewed.pop(file.name, None)
+
+    def _exclude(self, names: Iterable[str]) -> None:
+        for name in names:
+            self.excluded.add(name)
+            self.unreviewed.pop(name, None)
+
+    def _retry(self, position: int) -> None:
+        name = self.files[position].name
+        if self.positions[name] == position:  # else it was accepted while the rollback was checked
+            self.problems.pop(position, None)
+            self.verdicts.pop(position, None)
+            self.unreviewed.pop(name, None)
+
+    def _review(self, record: ReviewRecord) -> None:
+        file = self.files[record.position]
+        if not record.is_accepted:
+            self._exclude([file.name])
+            return
+        if self.unreviewed.pop(file.name).is_held:
+            self._add(file)
+        self.accepted.add(self.positions[file.name])
 
     def _keys(self) -> list[str]:
         return [key for key in self.directory.list("") if _RECORD.fullmatch(key)]
@@ -254,13 +337,16 @@ class FileLog:
         )
 
 
-def select_files(paths: Iterable[str], names: Collection[str], option: str) -> list[str]:
+def select_files(
+    paths: Iterable[str], names: Collection[str], option: str, kind: str = "file"
+) -> list[str]:
     """Return those of the files ``names`` that a user has given in ``paths``, by name or by folder.
 
     Raises:
-        UserError: A path matches no file. The message names the command's ``option``.
+        UserError: A path matches no file. The message names the command's ``option``, and the ``kind``
+            of file that it takes.
     """
-    files_at: dict[str, list[str]] = {}
+    files_at = {".": list(names)}
     for name in names:
         path = name
         while path:
@@ -270,7 +356,7 @@ def select_files(paths: Iterable[str], names: Collection[str], option: str) -> l
     for path in map(posixpath.normpath, paths):
         if path not in files_at:
             hint = did_you_mean(path, files_at)
-            raise UserError(f"{option} {path}: the run has no such file or folder{hint}")
+            raise UserError(f"{option} {path}: the run has no such {kind} or folder{hint}")
         selected.update(files_at[path])
     return sorted(selected)
 

@@ -21,6 +21,7 @@ const KIND_LABELS = {
   follow_stalled: "No new versions",
   bad_input: "Files quarantined",
   rewritten_input: "Learned rows rewritten",
+  anomalous_input: "Unusual files await review",
   slow_link: "Slow link",
   replay_mismatch: "Replay mismatch",
 };

@@ -396,12 +396,12 @@ class TableRun(Run):
         self.statistics.ended = now
         self.reschedule()
 
-    def start_file(self, file: DataFile, now: float) -> None:
-        """Begin a follow run's next file: evaluate the current weights on it, before training on it."""
+    def start_file(self, file: DataFile, now: float, *, trains: bool) -> None:
+        """Begin a pass over a follow run's file, which trains on it or evaluates the weights on it."""
         self.step.file = file
-        self._evaluate("test", now)
-
-    def _train_on_file(self, now: float) -> None:
+        if not trains:
+            self._evaluate("test", now)
+            return
         assert self.statistics.ended is not None
         self.statistics.exclude_time(self.statistics.ended, now)
         self.statistics.ended = None
@@ -460,7 +460,9 @@ class TableRun(Run):
             if self.stop_reason is not None:
                 self.finish("stopped", now)
             elif self.follow is not None:
-                self._train_on_file(now)
+                self.step.file = None
+                self.phase = Phase.WAIT
+                self.reschedule()
             else:
                 self._complete(now)
 
