@@ -101,6 +101,7 @@ nav:
       - reference/followed-columns.md
       - reference/files.md
       - reference/followed-sources.md
+      - reference/client-memory.md
       - reference/script-state.md
       - reference/script-checks.md
       - reference/events.md

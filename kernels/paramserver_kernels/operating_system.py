@@ -20,6 +20,7 @@ import stat
 import struct
 import subprocess
 import sys
+import termios
 import threading
 import time
 from collections.abc import Collection, Iterator
@@ -495,6 +496,15 @@ def set_receive_low_watermark(sock: socket.socket, size: int) -> None:
     if IS_LINUX:
         with contextlib.suppress(OSError):  # the socket is closed, or a sandbox lacks the option
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+
+
+def unacknowledged_bytes(sock: socket.socket) -> int:
+    """Return the bytes in a socket's send buffer, or 0 if the system does not tell."""
+    if IS_LINUX:
+        with contextlib.suppress(OSError, ValueError):  # the socket is closed
+            count = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
+            return int.from_bytes(count, sys.byteorder)
+    return 0
 
 
 def keep_alive(connection: socket.socket, idle: int, interval: int, probes: int) -> None:

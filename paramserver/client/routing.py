@@ -19,6 +19,7 @@ from paramserver.errors import (
     DeadlineExceeded,
     Moved,
     NotReady,
+    Overloaded,
     RequestFailed,
     RolledBack,
     UnknownTable,
@@ -337,7 +338,9 @@ class Router:
                         f"that the cluster map assigns to it: {rejection}; it may have been "
                         "restarted, or be waiting for the new map: see `paramserver status`"
                     ) from None
-            except (RequestFailed, NotReady):
+            except (RequestFailed, NotReady) as error:
+                if isinstance(error, Overloaded):
+                    retry.on_overloaded()
                 if not await retry.backoff():
                     raise
             groups = self.groups(group.indices, arrays)

@@ -107,6 +107,8 @@ class RequestRouter:
 
         wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
         newer = await self.view.changes.until(may_be_newer, wait)
+        if newer and wait:  # a new map wakes all long polls at once
+            request.require_room()
         return Response(GetMapReply(document=self.view.map.dump() if newer else None))
 
     @handles(AwaitRestore)

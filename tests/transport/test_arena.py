@@ -161,3 +161,27 @@ def test_shared_array_outlives_its_sender(killed: bool) -> None:
         if killed:
             sender.kill()
     assert (array == 7).all()
+
+
+@in_virtual_time
+async def test_frozen_clients_keep_bounded_shared_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    old = [filled(1).data.cast("B")]
+    new = [filled(2).data.cast("B")]
+    size = len(old[0])
+    monkeypatch.setattr(ShmWriter, "clients_allocated", 0)
+    monkeypatch.setattr(shared_memory, "_SHARING_WRITERS", set())
+    monkeypatch.setattr(shared_memory, "MAX_CLIENTS_SIZE", size)
+    first, second, peer = writers = [ShmWriter() for _ in range(3)]
+    for writer in writers:
+        writer.has_arena = True
+        writer.for_client = writer is not peer
+
+    assert first.share(old, ARENA.offsets(old))
+    assert second.share(old, ARENA.offsets(old))
+    assert second.share(new, ARENA.offsets(new)) is None
+    assert peer.share(new, ARENA.offsets(new))
+    half = [new[0][: size // 2]]
+    assert [bool(writer.put(half, size // 2)) for writer in writers] == [True, False, True]
+    for writer in writers:
+        writer.close()
+    assert ShmWriter.clients_allocated == 0

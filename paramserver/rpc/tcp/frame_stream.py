@@ -320,9 +320,11 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         assert self._sender is not None
         received, self._received = self._received, 0
         self._update_watermark()
+        # A server may read no further request until its reply has been downloaded.
+        is_downloading = self.is_client and received > 0 and self._receiver.arriving is not None
         action = self._liveness.tick(
             received=received > 0,
-            sent=self._sender.made_progress(),
+            sent=self._sender.made_progress() or is_downloading,
             reading=self._reading,
             incomplete=self._receiver.incomplete
             or (self._tls is not None and self._tls.incomplete),

@@ -25,12 +25,14 @@ from collections.abc import Callable, Sequence
 
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.requests import Buffer, byte_view
+from paramserver.rpc.send_budget import SendQuota
 from paramserver.rpc.tcp.arena import ARENA
 from paramserver.rpc.tcp.shared_memory import ShmWriter
 from paramserver.rpc.tcp.tls.session import TlsSession
 from paramserver.rpc.wire.frames import Flags, Limits, check_size, compute_checksum, serialize
 from paramserver.rpc.wire.messages import OfferMemory
 from paramserver.rpc.wire.registry import encode
+from paramserver_kernels.operating_system import unacknowledged_bytes
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +50,7 @@ class Sender:
 
     Attributes:
         shm_writer: Once set, large bodies go through this shared memory.
+        quota: Once set, it is charged for the frames that the kernel does not accept at once.
         checksum: Whether bodies get a checksum.
         output: What frames are written to: the transport, or a TLS session over it.
     """
@@ -56,6 +59,7 @@ class Sender:
         self._traffic = traffic
         self._transport = transport
         self.checksum = checksum
+        self.quota: SendQuota | None = None
         self.shm_writer: ShmWriter | None = None
         self.output: asyncio.Transport | TlsSession = transport
         self._unsent: deque[tuple[int, Callable[[], None]]] = deque()
@@ -76,6 +80,11 @@ class Sender:
     def sent(self) -> int:
         """Total number of bytes that the kernel has accepted."""
         return self._written - self.buffered
+
+    @property
+    def delivered(self) -> int:
+        """About how many bytes the remote end has received. Unlike `sent`, it grows in small steps."""
+        return self.sent - unacknowledged_bytes(self._transport.get_extra_info("socket"))
 
     def write(
         self,
@@ -138,6 +147,8 @@ class Sender:
         except BaseException:
             self.abort()  # a partly written frame would corrupt the stream
             raise
+        if self.quota is not None and self.buffered:
+            self._unsent.append((self._written, self.quota.charge([head, *pieces])))
         if pieces:
             self.release_sent()
 

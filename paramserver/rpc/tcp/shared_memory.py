@@ -27,6 +27,7 @@ import fcntl
 import mmap
 import os
 import struct
+import threading
 from collections.abc import Sequence
 from typing import ClassVar
 
@@ -49,6 +50,8 @@ the segment and out again, which is as many copies as through the socket.
 """
 MAX_PROCESS_SIZE = 1 << 30
 """Maximum bytes of shared memory that all connections of a process may allocate."""
+MAX_CLIENTS_SIZE = 64 << 20
+"""The bytes that all segments for replies to clients may take, and also their pieces of the arena."""
 MAX_RETAINED_SIZE = SEGMENT_SIZE // 8
 """Largest body, in bytes, that a receiver may retain in shared memory instead of copying it."""
 BLOCK_SIZE = 128
@@ -77,15 +80,19 @@ class ShmWriter:
     Attributes:
         has_arena: True once the receiver has mapped the arena; None until it has been asked to.
         references: The offset in the arena and the memory of each shared piece, by its flag's position.
+        for_client: True if the receiver is a client, to which `MAX_CLIENTS_SIZE` applies.
     """
 
     total_allocated: ClassVar[int] = 0
+    clients_allocated: ClassVar[int] = 0
+    for_client = False
     descriptor = -1
 
     def __init__(self, size: int = SEGMENT_SIZE) -> None:
         """Create the segment; raise OSError if the system cannot provide it."""
         self._held: list[tuple[int, int]] = []
         self._allocated = 0
+        self._thread = threading.get_ident()  # only this thread may reclaim its pieces
         self.has_arena: bool | None = None
         self.references: dict[int, tuple[int, memoryview]] = {}
         self.descriptor, self._mapping = create_memfd("paramserver", MAX_REFERENCES + size)
@@ -103,6 +110,8 @@ class ShmWriter:
         room = min(MAX_REFERENCES - len(self.references), MAX_PIECES)
         if not self.has_arena or not 0 < len(offsets) <= room or not self._allocate(MAX_REFERENCES):
             return None
+        if self.for_client and not self._may_share(offsets):
+            return None
         _SHARING_WRITERS.add(self)
         ref = b""
         for piece, offset in zip(pieces, offsets, strict=True):
@@ -110,6 +119,18 @@ class ShmWriter:
             self._memory[flag], self.references[flag] = 1, (offset, piece)
             ref += _SHM_REF.pack(flag, offset, len(piece))
         return ref
+
+    def _may_share(self, offsets: Sequence[int]) -> bool:
+        """Return False if other clients keep too much of the arena, and these pieces would add to it.
+
+        A piece cannot be taken back from a frozen client, so each could keep another version forever.
+        """
+        kept: dict[int, memoryview] = {}
+        for writer in [*_SHARING_WRITERS]:
+            if writer.for_client and writer is not self and writer._thread == self._thread:
+                writer.reclaim()  # its connection does so only when the next request arrives
+                kept.update(writer.references.values())
+        return sum(map(len, kept.values())) < MAX_CLIENTS_SIZE or kept.keys() >= {*offsets}
 
     def reclaim(self) -> None:
         """Drop the references to the pieces that the receiver has released."""
@@ -150,12 +171,17 @@ class ShmWriter:
         if more > 0:
             if self.descriptor < 0 or ShmWriter.total_allocated + more > MAX_PROCESS_SIZE:
                 return False
+            is_limited = self.for_client and end > MAX_REFERENCES
+            if is_limited and ShmWriter.clients_allocated + more > MAX_CLIENTS_SIZE:
+                return False
             try:
                 allocate_pages(self.descriptor, self._allocated, more)
             except OSError:
                 return False
             self._allocated = end
             ShmWriter.total_allocated += more
+            if self.for_client:
+                ShmWriter.clients_allocated += more
         return True
 
     def close(self) -> None:
@@ -172,6 +198,8 @@ class ShmWriter:
             os.close(self.descriptor)
             self.descriptor = -1
             ShmWriter.total_allocated -= self._allocated
+            if self.for_client:
+                ShmWriter.clients_allocated -= self._allocated
 
 
 def is_referenced(array: Floats) -> bool:

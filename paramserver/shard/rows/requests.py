@@ -65,6 +65,12 @@ def parse_push(
     ]
 
 
+def pull_size(table: ShardTable, message: PullRows) -> int:
+    """Return the bytes of the keys and the weights of a pull."""
+    counts = zip(message.counts, _dims(table, message.counts), strict=True)
+    return sum([count * (KEY_BYTES + 4 * dim) for count, dim in counts])
+
+
 def parse_pull(
     table: ShardTable, message: PullRows, slices: Sequence[Slice], body: memoryview
 ) -> list[Rows]:
@@ -74,8 +80,7 @@ def parse_pull(
         BadMessage, Rejected: The request does not match the table, or its reply would be too large.
         StepNotOpen: A slice has not reached the worker's step, because a failover has undone a step.
     """
-    counts = zip(message.counts, _dims(table, message.counts), strict=True)
-    if sum([count * (KEY_BYTES + 4 * dim) for count, dim in counts]) > MAX_PULL_BYTES:
+    if pull_size(table, message) > MAX_PULL_BYTES:
         raise BadMessage(f"a pull of rows may take at most {MAX_PULL_BYTES} bytes")
     blocks = read_blocks(body, [(count, 0) for count in message.counts])
     behind = min(slices, key=lambda slice_: slice_.step)
@@ -118,6 +123,13 @@ def pull(
         table.memory.require_room(table.name, new_bytes)
     pairs = zip(slices, versions, strict=True)
     return [SliceVersion(slice_.chain_version, v.n, v.step) for slice_, v in pairs], body
+
+
+def page_size(message: ListRows, slice_: Slice) -> int:
+    """Return the bytes of the reply to a `ListRows`, or 0 if `list_rows` will not find its table."""
+    if slice_.rows is None or message.store >= len(slice_.rows.tables):
+        return 0
+    return message.limit * (KEY_BYTES + 4 * slice_.rows.tables[message.store].dim)
 
 
 def list_rows(message: ListRows, slice_: Slice) -> tuple[ListedRows, list[memoryview]]:

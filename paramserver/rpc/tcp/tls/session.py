@@ -24,6 +24,8 @@ READ_SIZE = 512 << 10
 
 Each read costs a turn of the event loop, and on a busy core it also interrupts the computation.
 """
+SMALL_BUFFER_SIZE = 48 << 10
+"""Replaces `CHUNK_SIZE` and `READ_SIZE` after `TlsSession.use_small_buffers`."""
 MAX_BURST = 4 << 20
 """The bytes that a session encrypts before it yields to the event loop."""
 
@@ -68,11 +70,18 @@ class TlsSession:
         self._queue: deque[memoryview] = deque()
         self._queued = 0
         self._last_chunk = 0
+        self._chunk_size = CHUNK_SIZE
+        self._read_size = READ_SIZE
         self._burst = 0
         self._resuming: asyncio.Handle | None = None
         self._closing = self._discarding = False
         self.remote_speaks_tls: bool | None = None
         self.established = self.authenticated = self.incomplete = False
+
+    def use_small_buffers(self) -> None:
+        """Read and encrypt less at a time, because OpenSSL's buffers keep their largest size."""
+        self._chunk_size = SMALL_BUFFER_SIZE
+        self._read_size = SMALL_BUFFER_SIZE
 
     # The handshake
 
@@ -126,7 +135,7 @@ class TlsSession:
         backpressure, the event loop may read once for each frame that is consumed, so these bytes
         would otherwise pile up.
         """
-        size = READ_SIZE if self.authenticated else HANDSHAKE_SCRATCH_SIZE
+        size = self._read_size if self.authenticated else HANDSHAKE_SCRATCH_SIZE
         return _read_buffer.view[: max(size - self._incoming.pending, 1)]
 
     def buffer_updated(self, count: int) -> None:
@@ -204,8 +213,9 @@ class TlsSession:
     def _encrypt_chunk(self) -> None:
         assert self._ssl is not None
         queue, size = self._queue, 0
-        while queue and size < CHUNK_SIZE:
-            piece, room = queue.popleft(), CHUNK_SIZE - size
+        while queue and size < self._chunk_size:
+            piece = queue.popleft()
+            room = self._chunk_size - size
             if len(piece) > room:
                 queue.appendleft(piece[room:])
                 piece = piece[:room]
