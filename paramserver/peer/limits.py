@@ -20,7 +20,7 @@ def default_shard_memory() -> int:
     return int(SHARD_MEMORY_FRACTION * memory_limit())
 
 
-AMPLE_OPEN_FILES = 4096
+AMPLE_OPEN_FILES = 8192
 """Enough file descriptors for a peer's inbound connections, outbound connections and files."""
 MIN_OPEN_FILES, OPEN_FILES_PER_PEER = 128, 22
 """The fewest file descriptors that a peer needs: in all, and for each peer on its machine, with which

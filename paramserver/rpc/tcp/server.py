@@ -30,8 +30,8 @@ from paramserver.rpc.wire.handshake import Identity, ServerHandshake
 
 log = logging.getLogger(__name__)
 
-MAX_CONNECTIONS = 1024
-"""Maximum number of open connections, including those still in the handshake."""
+MAX_CONNECTIONS = 2048
+"""Maximum number of open connections, including those still in the handshake. A client opens two."""
 CONNECTION_SHARES: dict[AccessRole, float] = {"reader": 0.5, "writer": 0.25}
 """The fraction of the connections that each access role may take, so that peers can always connect."""
 READERS_BUDGET = 128 << 20

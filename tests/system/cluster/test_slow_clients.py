@@ -49,7 +49,7 @@ async def test_stalled_readers_stay_within_the_budget(
             if kind == "rows":
                 await table.set(IDS, VALUES)
             elif kind == "steps":
-                await table.push(0 * VALUES, step=step, microbatch=0)
+                await table.push_microbatch(0 * VALUES, step=step, microbatch=0)
             else:
                 await table.publish(VALUES)
 
@@ -65,7 +65,7 @@ async def test_stalled_readers_stay_within_the_budget(
                 connect(shard.address, credential_file=tmp_path / "reader", timeout=SECONDS)
             )
             reader = await (client.open_sparse_table if kind == "rows" else client.open_table)("t")
-            return reader, await client._pool.connection(shard.address, SECONDS)
+            return reader, await client._pool.connection(shard.address, SECONDS, bulk=True)
 
         pulls = []
         for step in range(6):
