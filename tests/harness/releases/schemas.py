@@ -53,6 +53,8 @@ STORED: dict[str, dict[str, type]] = {
         "file": file_log.FileRecord,
         "failure": file_log.FailureRecord,
         "rollback": file_log.RollbackRecord,
+        "verdict": file_log.VerdictRecord,
+        "review": file_log.ReviewRecord,
     },
     rollback.FORMAT.tag: {"request": rollback._Request, "answer": rollback._Answer},
     journal.FORMAT.tag: {"settings": records.Settings, "trial": records.Trial},
