@@ -14,7 +14,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from nodes.builtin.data import DataConfig, load_dataset
+from nodes.builtin.data.following.commits import CommitWatcher
+from nodes.builtin.data.following.config import FollowConfig
 from nodes.builtin.data.following.file_log import FileLog
+from nodes.builtin.data.following.folder import Folder
 from nodes.errors import DataError
 from paramserver.checkpoint import ObjectUrl, VersionReader
 from paramserver.errors import StorageFailed
@@ -121,6 +124,25 @@ def test_lost_rows_are_an_error_until_the_user_gives_them_up(events: Path, loss:
     append(events, 2)
     run.restart(fail_on_data_loss=True)
     assert run.rows() == numbers(0, 2)
+
+
+def test_the_wait_for_a_first_file_sees_an_overwrite(events: Path) -> None:
+    append(events, 0)
+    watcher = CommitWatcher(Folder(events), FollowConfig(), None)
+    watcher._list()
+    table = append(events, 1, mode="overwrite")
+    watcher._list()
+    assert {str(events / name) for name in watcher.finished()} == set(table.file_uris())
+
+
+def test_an_excluded_file_may_be_vacuumed(events: Path) -> None:
+    old = append(events, 0).file_uris()
+    run = RowFollower(events, events.parent)
+    table = append(events, 1)
+    run.roll_back(*(one.removeprefix(f"{events}/") for one in table.file_uris() if one not in old))
+    for path in set(table.file_uris()).difference(old):
+        Path(path).unlink()
+    assert run.rows() == numbers(0)
 
 
 def test_a_folder_that_is_converted_is_not_learned_again(events: Path) -> None:

@@ -171,6 +171,7 @@ class FileFeed:
                 dataset = self._current or self._read_again(self._log.files[position])
                 name = _printable(self._log.files[position].name)
                 return NewFile(position, name, dataset.fingerprint(), dataset.examples)
+            after = self._log.length - 1
             queue = self._watcher.finished()
             if self._watcher.unrecorded:
                 self._record_commits()
@@ -186,6 +187,8 @@ class FileFeed:
     def _is_new(self, name: str, stamp: FileStamp) -> bool:
         """Return True unless the log has dealt with a file, and warn if a learned file has changed."""
         if self._log.skipped.get(name) == stamp:
+            return False
+        if self._watcher.has_log and name in self._log.excluded:  # it may be lost by now
             return False
         if (position := self._log.positions.get(name)) is None:
             return True

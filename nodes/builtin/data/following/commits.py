@@ -75,6 +75,10 @@ class CommitWatcher(Watcher):
         self._listed = None
 
     def _list(self) -> None:
+        if self._file_log is None and any(commit.warning for commit in self.unrecorded):
+            # Nothing is learned yet, so start over: the first rows may have overwritten empty parts.
+            self.unrecorded.clear()
+            self._log = None
         if self._log is None:
             super()._list()
             # A log is looked for after the listing, because Spark creates it before its first file.

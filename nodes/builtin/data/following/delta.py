@@ -123,7 +123,8 @@ class DeltaLog:
         if not changes_rows:
             return record
         # A restore may only add files, but their rows were in the table before.
-        if removed or operation == "RESTORE":
+        adds_again = self._version >= 0 and not self._live.isdisjoint(added)
+        if removed or adds_again or operation == "RESTORE":
             return _changed(record, f"{operation} has changed or deleted rows")
         for file in added.values():
             self._check_file(file["path"], file.get("partitionValues"), file.get("deletionVector"))
