@@ -99,10 +99,12 @@ def encode_sample(launch: Launcher | None, name: CodecName) -> list[bytes]:
     The values range from denormal to huge. The caller compares a device's results with those of the
     NumPy reference, which a `launch` of None selects.
     """
-    codec, size = Codec(name, 0.25), 4096 + 13
+    codec = Codec(name, 0.25)
+    size = 4096 + 13
     noise = np.random.default_rng(7).standard_normal((2, size))
     values, base = (noise * np.logspace(-42, 36, size)).astype(np.float32)
-    payload, out = np.empty(codec.layout(size).words, np.uint32), np.empty_like(base)
+    payload = np.empty(codec.layout(size).words, np.uint32)
+    out = np.empty_like(base)
     residual = base.copy()
     encode(launch, codec, values, payload, residual=residual)
     pushed = payload.copy()

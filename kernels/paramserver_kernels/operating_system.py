@@ -295,9 +295,13 @@ def prefer_huge_pages(memory: mmap.mmap) -> None:
 
 # conda-forge builds Python for old versions of Linux, so it lacks os.memfd_create and these constants
 # even where the system has them. Their values are the same on every architecture.
-MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
-F_ADD_SEALS, F_GET_SEALS = 1033, 1034
-F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW = 1, 2, 4
+MFD_CLOEXEC = 1
+MFD_ALLOW_SEALING = 2
+F_ADD_SEALS = 1033
+F_GET_SEALS = 1034
+F_SEAL_SEAL = 1
+F_SEAL_SHRINK = 2
+F_SEAL_GROW = 4
 SEALS = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL
 
 _LIBC = ctypes.CDLL(None, use_errno=True)

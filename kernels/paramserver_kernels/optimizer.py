@@ -123,7 +123,9 @@ class OptimizerRunner:
             HostOutOfMemory: The state cannot be backed up; nothing was modified.
             NotFinite: A result is NaN or infinite. All state is restored; each `out` is undefined.
         """
-        total, safe, check_due = 0, self._safe_constants, self._has_weight_decay
+        total = 0
+        safe = self._safe_constants
+        check_due = self._has_weight_decay
         for update in updates:
             size = update.weights.size
             for array in (update.weights, update.out, update.gradient, *update.state):
@@ -157,7 +159,8 @@ class OptimizerRunner:
             finite = bounded or _all_outputs(is_finite, updates)
         else:
             largest = kernel.apply(updates, self._engine.wait)
-            bounded, finite = largest < BOUND_BITS, largest < INFINITY_BITS
+            bounded = largest < BOUND_BITS
+            finite = largest < INFINITY_BITS
         if not finite:
             states = [array for update in updates for array in update.state]
             for array, before in zip(states, backup, strict=False):  # no backup if `safe`
@@ -167,7 +170,8 @@ class OptimizerRunner:
 
     def _check(self, update: Update) -> None:
         """Raise KernelError if an update has invalid arrays or an invalid step number."""
-        size, state = update.weights.size, update.state
+        size = update.weights.size
+        state = update.state
         if len(state) != self._states or len(update.old_state) not in (0, self._states):
             raise KernelError(
                 f"optimizer {self.spec.name} needs {self._states} state arrays, got {len(state)}"
@@ -196,11 +200,13 @@ class OptimizerRunner:
             return np.where(np.arange(size) % 4 == 0, normal * spread, normal).astype(np.float32)
 
         count = state_count(self.spec.name)
-        weights, equal = random_values(), True
+        weights = random_values()
+        equal = True
         by_kernel = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         by_reference = (weights.copy(), *(np.zeros(size, np.float32) for _ in range(count)))
         for step in (1, 2, 3):
-            gradient, addend = random_values(), random_values() if step == 2 else None
+            gradient = random_values()
+            addend = random_values() if step == 2 else None
             updates = [
                 Update(
                     arrays[0], arrays[0], arrays[1:], gradient, 1 / 96, 0.01, step, addend=addend

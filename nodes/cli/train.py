@@ -120,7 +120,9 @@ def train(
             **given.flags(),
             **options.data_flags(data, label),
         }
-        output, resume, sets = given.output, given.resume, given.set_ or ()
+        output = given.output
+        resume = given.resume
+        sets = given.set_ or ()
         auto = resume == AUTO
         if (recipe is None) == (resume is None or auto):
             raise UserError(

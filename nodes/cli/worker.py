@@ -58,7 +58,9 @@ def worker(
             f"--roles {roles}: must be worker or shard,worker; for a shard, use `paramserver start`"
         )
     config = options.load({"device.select": device})
-    join, name, launched = options.join, options.name, options.launched
+    join = options.join
+    name = options.name
+    launched = options.launched
     if script and not launched and script[0] != "-m" and not os.path.isfile(script[0]):
         hint = "a cluster's address goes after --join"
         if script[0].isalpha():  # such as `node train`
@@ -82,7 +84,8 @@ def worker(
         command = ScriptCommand.parse(script)
         if not launched:
             command.require_file()
-        restarter, launcher_options = Restarter(), (options.lifeline, options.bootstrap)
+        restarter = Restarter()
+        launcher_options = (options.lifeline, options.bootstrap)
         membership = find_membership(config, restarter, name, join, run, *launcher_options)
         project = WorkerProject(snapshot, copy)
         if project.copy is not None and not restarter.has_restarted:
@@ -139,7 +142,8 @@ def worker_commands(
         config: The shared configuration. Its fixed ports are the first of consecutive ones.
         common: The options that all workers share.
     """
-    commands, ports = {}, {"cluster.port": config.cluster.port, "status.port": config.status.port}
+    commands = {}
+    ports = {"cluster.port": config.cluster.port, "status.port": config.status.port}
     for i, info in enumerate(devices):
         name = f"{prefix}-{info.type}{i}"
         own: dict[str, object] = {

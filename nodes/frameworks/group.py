@@ -337,7 +337,9 @@ class Group(Protocol):
 class LocalGroup:
     """The `Group` of a script that has no other workers. Nothing is saved or reported."""
 
-    is_main, microbatches, initial_microbatches = True, 1, 1
+    is_main = True
+    microbatches = 1
+    initial_microbatches = 1
     name = "this process"
     members: Sequence[str] = (name,)
     merged: Sequence[int] = ()

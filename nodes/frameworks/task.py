@@ -70,7 +70,9 @@ class ScriptTask:
 
         The run learns the numbers of examples, steps and epochs only from the workers' reports.
         """
-        script, settings, resumed = self.description, self.settings, self.resumed
+        script = self.description
+        settings = self.settings
+        resumed = self.resumed
         fixed = settings.train.microbatches or script.microbatches
         if resumed is not None and not resumed.elastic_microbatches:
             fixed = resumed.microbatches

@@ -105,7 +105,8 @@ def finished_result(directory: Path, location: Path, settings: RunSettings) -> R
     if saved.model_file is None or not open_directory(location).read(MODEL_FILE, 1):
         return None
     # The run may have been moved, or the command may run in another working directory.
-    saved.output, saved.model_file = str(location), str(location / MODEL_FILE)
+    saved.output = str(location)
+    saved.model_file = str(location / MODEL_FILE)
     if saved.checkpoint is not None:
         saved.checkpoint = str(location / CHECKPOINTS_DIR / Path(saved.checkpoint).name)
     return saved

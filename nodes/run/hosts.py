@@ -55,7 +55,8 @@ def survey_for(settings: RunSettings, plan: PlanPeers, script: Path | None) -> S
         UserError: The settings are invalid.
         NotReady: No host is ready.
     """
-    launch, cluster = settings.launch, settings.cluster
+    launch = settings.launch
+    cluster = settings.cluster
     if not launch.ssh.hosts:
         raise UserError("--on ssh needs --hosts, such as --hosts localhost,me@gpu-box")
     if launch.memory is not None:

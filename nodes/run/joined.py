@@ -61,7 +61,8 @@ async def spec_for_cluster(
     )
     if not plan.tenure or plan.run not in peer.view.map.runs:  # else no worker may be needed
         await _wait_for_peers(peer, cluster, plan)
-    workers, most = _count_peers(peer, plan.run)[0], cluster.max_workers
+    workers = _count_peers(peer, plan.run)[0]
+    most = cluster.max_workers
     workers = max(min(workers, most or workers), 1)
     return plan.spec(
         workers=workers, min_workers=cluster.min_workers, max_workers=most, min_shards=1
@@ -81,7 +82,8 @@ def _missing(
     """Describe the peers that a cluster is missing for a run, and the commands that start them."""
     address = join or cluster.zookeeper.address or ""
     options = join_options(cluster, join)
-    lacks, commands = [], []
+    lacks = []
+    commands = []
     if workers < cluster.min_workers:
         has = f", and has {workers}" if workers else ""
         lacks.append(f"{pluralize(cluster.min_workers, 'worker')}{has}")

@@ -145,11 +145,14 @@ class LaunchedPeers:
         own: bool = True,
     ) -> None:
         self._min_shards = launch.peers.min_shards if own else 1
-        self._min_workers, timeout = launch.peers.min_workers, cluster.recovery_timeout
+        self._min_workers = launch.peers.min_workers
+        timeout = cluster.recovery_timeout
         # In an existing cluster, the user may start further workers, and let the run wait for them.
         self._awaited = 1 if own else cluster.min_workers
-        self._peers, self._peer = launch.peers, peer
-        job, workers = launch.peers.job, launch.peers.workers
+        self._peers = launch.peers
+        self._peer = peer
+        job = launch.peers.job
+        workers = launch.peers.workers
         self.supervisor = Supervisor(
             launch.launcher, job, workers, bootstrap, recovery_timeout=timeout, review=review
         )

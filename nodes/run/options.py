@@ -99,7 +99,8 @@ def resume_options(settings: RunSettings, join: str | None = None) -> tuple[str,
 
     These are the settings that are not restored from a checkpoint.
     """
-    cluster, launch = settings.cluster, non_default_keys("launch", settings.launch)
+    cluster = settings.cluster
+    launch = non_default_keys("launch", settings.launch)
     values: dict[str, object] = {"--join": join, AUTH_FILE: cluster.zookeeper.auth_file}
     if (size := settings.launch.memory) and not size % (1 << 20):
         launch["launch.memory"] = f"{size >> 20}M" if size % (1 << 30) else f"{size >> 30}G"

@@ -251,8 +251,10 @@ def plan_peers(
         UserError: This machine is too small for that many local peers, or has too few GPUs.
         DeviceError: An OpenCL driver crashes or hangs during discovery.
     """
-    cluster, launch = settings.cluster, settings.launch
-    local, count = launch.on == "local", cluster.max_workers or cluster.worker_count
+    cluster = settings.cluster
+    launch = settings.launch
+    local = launch.on == "local"
+    count = cluster.max_workers or cluster.worker_count
     if not cluster.worker_count <= count <= MAX_LAUNCHED_WORKERS:
         raise ConfigurationError(
             f"cluster.max_workers: must be from {cluster.worker_count}, the number of workers to "
@@ -269,7 +271,8 @@ def plan_peers(
         keys |= non_default_keys("cluster", cluster)
     common = to_options({key: keys[key] for key in keys if key not in DRIVER_KEYS})
     common += join or ()
-    commands, on_shards = {}, _shard_device(settings, script=bool(script))
+    commands = {}
+    on_shards = _shard_device(settings, script=bool(script))
     for name in (f"shard-{index}" for index in range(shards)):
         options = ("start", *to_options({"--name": name, "device.select": on_shards}), *common)
         commands[name] = PeerCommand("paramserver", options, environment(1))
@@ -291,7 +294,8 @@ def plan_peers(
         commands[workers[index]] = PeerCommand(
             "paramserver", options, variables, pinned, launch.gpus
         )
-    least, cpus = cluster.worker_count + shards, settings.device.cores or 1
+    least = cluster.worker_count + shards
+    cpus = settings.device.cores or 1
     job = LaunchJob(run, commands, least, launch, directory, cluster.advertise, cpus)
     return Peers(job, frozenset(workers))
 
@@ -361,7 +365,8 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
 
 def _inherited_keys(settings: RunSettings) -> dict[str, object]:
     """Return the configuration values that a run passes on to every peer that it starts."""
-    cluster, device = settings.cluster, settings.device
+    cluster = settings.cluster
+    device = settings.device
     timeouts = ("timeout", "session_timeout", "failure_timeout", "recovery_timeout")
     shared = ("name", *timeouts, "shard_memory")
     # A leader keeps every replica that it was told to keep, also on a spare host.

@@ -28,7 +28,9 @@ class Progress:
     """
 
     def __init__(self, stage: str, total: int | None = None, unit: str = "rows") -> None:
-        self._stage, self._total, self._unit = stage, total, unit
+        self._stage = stage
+        self._total = total
+        self._unit = unit
         self._done = 0
         self._started = self._written_at = time.monotonic()
         self._due = self._started + DELAY
@@ -50,7 +52,8 @@ class Progress:
         if now < self._due or not self._done:
             return
         self._due = now + REDRAW_INTERVAL
-        text, bar = f"{self._done:,} {self._unit}", ""
+        text = f"{self._done:,} {self._unit}"
+        bar = ""
         if self._total:
             share = min(self._done / self._total, 1.0)
             left = (now - self._started) * (1 - share) / share
@@ -68,7 +71,8 @@ def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
 
     The function may be called on other threads.
     """
-    context, done = copy_context(), 0
+    context = copy_context()
+    done = 0
     progress = Progress(stage, None, "MB")
 
     def advance(size: int) -> None:

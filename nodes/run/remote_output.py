@@ -112,8 +112,10 @@ class RemoteOutput:
     """
 
     def __init__(self, result: Result, url: ObjectUrl) -> None:
-        self.url, self.directory = url, RUNS / result.run
-        self._result, self._opened_at = result, time.monotonic()
+        self.url = url
+        self.directory = RUNS / result.run
+        self._result = result
+        self._opened_at = time.monotonic()
         self._upload = _Upload(self.directory, url, RunLog(open_log(url)))
         self.log = self._upload.log
         self._checkpoint: Checkpoint | None = None
@@ -217,7 +219,9 @@ class _Upload:
     """Copies the files of a run's ``directory`` to ``url``, for as long as ``log`` is not fenced."""
 
     def __init__(self, directory: Path, url: ObjectUrl, log: RunLog) -> None:
-        self._directory, self._url, self.log = directory, url, log
+        self._directory = directory
+        self._url = url
+        self.log = log
         self._store = open_directory(url)
         self._uploaded: dict[str, tuple[int, ...]] = {}
 
@@ -253,11 +257,13 @@ class _Upload:
             TryAgain: Nothing new was uploaded for ``timeout`` seconds.
             LockLost: Another driver has taken over.
         """
-        directory, url = self._directory.absolute(), self._url
+        directory = self._directory.absolute()
+        url = self._url
         command = f"paramserver runs upload {shlex.quote(str(directory))}"
         again = f"`{command} {shlex.quote(str(url))}`"
         echo(f"uploading to {url}; if that is interrupted, finish it with {again}")
-        since, done = time.monotonic(), (0, self.log.newest)
+        since = time.monotonic()
+        done = (0, self.log.newest)
 
         def upload(on_progress: Callable[[int], None]) -> None:
             self.sync(RUNNING_FILES, on_progress)
@@ -282,7 +288,8 @@ class _Upload:
                     advice = f"to keep them, run `{command} OTHER_URL`"
                     raise LockLost(f"{error}; the files are in {directory}: {advice}") from None
                 except NotReady as error:
-                    previous, done = done, (len(self._uploaded), self.log.newest)
+                    previous = done
+                    done = (len(self._uploaded), self.log.newest)
                     if done != previous:
                         since = time.monotonic()
                     if time.monotonic() - since > timeout:
@@ -304,7 +311,8 @@ def _unless_stalled(
 
     It runs on a daemon thread, so that a request that hangs does not keep the process from exiting.
     """
-    outcome, progressed = Future[None](), time.monotonic()
+    outcome = Future[None]()
+    progressed = time.monotonic()
 
     def report(size: int) -> None:
         nonlocal progressed
@@ -373,7 +381,8 @@ def _parse(location: str | Path) -> Path:
 
 def _require_unused(url: ObjectUrl) -> None:
     """Raise `UserError` if a URL holds another run's model or checkpoints, or the user's own files."""
-    store, listing = open_directory(url), open_log(url).listing()
+    store = open_directory(url)
+    listing = open_log(url).listing()
     is_a_run = listing.next.segment > 0  # which may have ended before its first checkpoint
     names = (MODEL_FILE,) if is_a_run else (*RUNNING_FILES, MODEL_FILE, BEST_FILE, RESULT_FILE)
     found = [name for name in names if store.read(name, 1) is not None]
@@ -389,7 +398,8 @@ def _require_unused(url: ObjectUrl) -> None:
 
 def _download(source: ObjectUrl, directory: Path, names: Sequence[str]) -> Checkpoint:
     """Find a run's latest valid checkpoint, or the given one, and download the files ``names``."""
-    checkpoint, store = load_latest(source), open_directory(run_location(source))
+    checkpoint = load_latest(source)
+    store = open_directory(run_location(source))
     with show_transfer(f"downloading {source}") as on_progress:
         # The checkpoint's fingerprint verifies the data. A user's own files are not overwritten.
         for name in names:

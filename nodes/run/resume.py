@@ -177,7 +177,8 @@ def describe_changes(stored: RunSettings, settings: RunSettings, *, local: bool)
 
     ``local`` is True if the resumed run starts its peers on this machine.
     """
-    notes, manager = [], stored.launch.on
+    notes = []
+    manager = stored.launch.on
     if found := changed_keys(stored.dump(), settings):
         notes.append(f"changed in this attempt: {_format_changes(found)}")
     if local and manager != "local":
@@ -200,7 +201,8 @@ def _format_changes(changes: list[tuple[str, Any, Any]]) -> str:
 
 def changed_keys(stored: Mapping[str, object], settings: RunSettings) -> list[tuple[str, Any, Any]]:
     """Return (key, old, new) for each changed key, except for the `RunSettings.LOCATION_KEYS`."""
-    before, now = flatten(stored), flatten(settings.dump())
+    before = flatten(stored)
+    now = flatten(settings.dump())
     return [
         (key, before.get(key), now.get(key))
         for key in sorted(before.keys() | now.keys())
@@ -214,7 +216,8 @@ def _without_defaults(cluster: Mapping[str, object]) -> dict[str, object]:
     Some defaults depend on other keys. If such a key is omitted, it follows the keys that the user
     changes when resuming.
     """
-    whole, kept = ClusterConfig.model_validate(cluster), dict(cluster)
+    whole = ClusterConfig.model_validate(cluster)
+    kept = dict(cluster)
     for key in cluster:
         less = {name: value for name, value in kept.items() if name != key}
         with contextlib.suppress(ValidationError):

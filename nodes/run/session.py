@@ -90,7 +90,8 @@ def record_outcome(result: Result) -> Iterator[None]:
         result.fail(error)
         raise
     except Interrupted:
-        result.status, result.error = "stopped", STOPPED_EARLY
+        result.status = "stopped"
+        result.error = STOPPED_EARLY
         raise
     finally:
         # A run that has ended elsewhere, or earlier, comes with its own duration.
@@ -134,7 +135,8 @@ class Session(ABC, Generic[P]):
         self.result = result
         self._remote: RemoteOutput | None = None
         if isinstance(output, RemoteOutput):
-            self._remote, output = output, output.directory
+            self._remote = output
+            output = output.directory
         home = checkpoint.home if checkpoint is not None else None
         self.directory = output or home or RUNS / result.run
         self.location: Path = self._remote.url if self._remote else self.directory
@@ -342,7 +344,8 @@ class Session(ABC, Generic[P]):
         # Imported here so that the local peers start in parallel with these slow imports.
         from paramserver.monitor import RunPage
 
-        self._task, self._progress = asyncio.current_task(), progress
+        self._task = asyncio.current_task()
+        self._progress = progress
         page = self._page = RunPage(result)
         history = self._earlier_history()
         with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():
@@ -360,7 +363,8 @@ class Session(ABC, Generic[P]):
                     raise
                 begun = self._driver is not None and (self._driver.started or result.restarts > 0)
                 lost = "stopped immediately, so the last steps are lost"
-                result.status, result.error = "stopped", lost if begun else STOPPED_EARLY
+                result.status = "stopped"
+                result.error = lost if begun else STOPPED_EARLY
             except Exception as error:  # the status is "done" before the model has been saved
                 result.fail(error)
                 raise
@@ -451,7 +455,8 @@ class Session(ABC, Generic[P]):
             listener(state)
 
         def on_attempt(driver: D) -> None:
-            self._driver, page.waits_for = driver, driver.waits_for
+            self._driver = driver
+            page.waits_for = driver.waits_for
             on_driver(driver)
             if peers is not None:
                 peers.begin_attempt(driver)

@@ -66,7 +66,8 @@ class SessionRun:
 
     async def _main(self) -> None:
         with self._lock:
-            self._loop, self._context = asyncio.get_running_loop(), copy_context()
+            self._loop = asyncio.get_running_loop()
+            self._context = copy_context()
             if self._stop_requests:
                 self._loop.call_soon(self._handle_stop, "an early interrupt")
         try:

@@ -129,7 +129,8 @@ class DilocoConfig(Section):
 
     def build_optimizer(self) -> Optimizer:
         """Return DiLoCo's outer optimizer, with which the shards apply the workers' mean update."""
-        schedule, n = [], 0
+        schedule = []
+        n = 0
         while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
             schedule.append((n, round(limit, 3)))
             n += 1 + n // 3  # a short list, because the cluster map contains it
@@ -225,7 +226,8 @@ class RunSettings(Section):
 
     def with_absolute_paths(self) -> Self:
         """Return the settings with absolute paths, because a run may resume in another directory."""
-        cluster, files = self.cluster, ("ca_file", "cert_file", "key_file")
+        cluster = self.cluster
+        files = ("ca_file", "cert_file", "key_file")
         update: dict[str, object] = {
             "zookeeper": make_absolute(cluster.zookeeper, ("auth_file", *files)),
             "tls": make_absolute(cluster.tls, files),

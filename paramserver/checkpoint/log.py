@@ -155,13 +155,15 @@ class CheckpointLog:
         def having(suffix: str, min_size: int = 0) -> set[LogPosition]:
             return {at for at, rest, size in found if at and rest == suffix and size >= min_size}
 
-        acknowledged, following = having(".ack"), LogPosition(0, 0)
+        acknowledged = having(".ack")
+        following = LogPosition(0, 0)
         checkpoints = having(".json", 1) | acknowledged
         if (last := max(having(".json") | acknowledged, default=None)) is not None:
             following = LogPosition(last.segment + 1, 0)
             if last in checkpoints:
                 following = LogPosition(last.segment, last.number + 1)
-        newest_first, dropped = sorted(checkpoints, reverse=True), _TOMBSTONE in sizes
+        newest_first = sorted(checkpoints, reverse=True)
+        dropped = _TOMBSTONE in sizes
         lineage = sorted(checkpoints - having(".superseded"), reverse=True)
         seals = having(".json") - checkpoints
         return LogListing(
@@ -181,7 +183,8 @@ class CheckpointLog:
         folder is now reported, because it may have been committed.
         """
         # The folders are listed first, so that those of a live writer are never ahead of the log.
-        keys, listing = self.directory.list(""), self.listing()
+        keys = self.directory.list("")
+        listing = self.listing()
         folders = {key.partition("/")[0]: at for key in keys if (at := _own_position(key))}
         folders.pop("log", None)
         if not listing.checkpoints and {*folders.values()} - {*listing.seals, listing.next}:
@@ -276,8 +279,10 @@ class CheckpointLog:
             NotReady: Another writer has already taken this position.
             Fenced, Rejected: See `open`.
         """
-        key, content = f"log/{position}.json", encode_manifest(manifest)
-        is_complete, listing = self._is_complete(manifest), self.listing()
+        key = f"log/{position}.json"
+        content = encode_manifest(manifest)
+        is_complete = self._is_complete(manifest)
+        listing = self.listing()
         if not is_complete or listing.next != position:
             winner = self._read_if_intact(position) if position in listing.checkpoints else None
             if winner is None or winner.folder != manifest.folder:  # as in two uploads of one run
@@ -333,7 +338,8 @@ class CheckpointLog:
         Raises:
             BadCheckpoint: The file is missing or corrupt.
         """
-        key, hasher = f"{folder}/{name}", blake3()
+        key = f"{folder}/{name}"
+        hasher = blake3()
         for offset in range(0, digest.size + 1, READ_BYTES):  # one byte more reveals a longer file
             piece = self.directory.read(key, min(READ_BYTES, digest.size + 1 - offset), offset)
             if piece is None:
@@ -366,7 +372,8 @@ class CheckpointLog:
 
     def _is_complete(self, manifest: Manifest) -> bool:
         """Return True if each file that a checkpoint has written has the size in its manifest."""
-        sizes, own = self.directory.list(manifest.folder), f"{manifest.folder}/"
+        sizes = self.directory.list(manifest.folder)
+        own = f"{manifest.folder}/"
         expected = manifest.sizes.items()
         return all(sizes.get(key) == size for key, size in expected if key.startswith(own))
 
@@ -383,7 +390,8 @@ class CheckpointLog:
 
     def _summarize(self, positions: Iterable[LogPosition]) -> dict[LogPosition, Summary]:
         """Return the intact manifests at ``positions``. Those of the last call are not parsed again."""
-        found, summaries = {}, {}
+        found = {}
+        summaries = {}
         for position in positions:
             key = f"log/{position}.json"
             content = self.directory.read(key, MAX_MANIFEST_BYTES) or b""
@@ -418,14 +426,16 @@ class CheckpointLog:
         Returns:
             The last checkpoint that counts and shares no file with the newest, if the newest counts.
         """
-        listing, sizes = self.listing(), self.directory.list("")
+        listing = self.listing()
+        sizes = self.directory.list("")
         summaries = self._summarize(listing.lineage)
         counted = {
             position: summary
             for position, summary in summaries.items()
             if position not in listing.damaged and summary.sizes.items() <= sizes.items()
         }
-        positions, intact = [*counted], [*counted.values()]
+        positions = [*counted]
+        intact = [*counted.values()]
         if positions[:1] != listing.checkpoints[:1]:
             return None
         oldest = positions[keep - 1] if len(positions) >= keep else LogPosition(0, 0)

@@ -64,7 +64,8 @@ class _Entry(BaseModel):
         return math.prod(self.shape) * (int(width[0]) if width else 8)
 
 
-_ENTRIES, _TEXTS = TypeAdapter(dict[str, _Entry]), TypeAdapter(dict[str, str])
+_ENTRIES = TypeAdapter(dict[str, _Entry])
+_TEXTS = TypeAdapter(dict[str, str])
 
 
 class TensorFile:
@@ -102,7 +103,8 @@ class TensorFile:
             raise ValueError("it has no complete header")
         header = json.loads(self._read(8, start).tobytes().decode())
         texts = header.pop(METADATA, None) if isinstance(header, dict) else None
-        metadata, entries = _TEXTS.validate_python(texts or {}), _ENTRIES.validate_python(header)
+        metadata = _TEXTS.validate_python(texts or {})
+        entries = _ENTRIES.validate_python(header)
         end = 0
         for name, entry in sorted(entries.items(), key=lambda item: item[1].data_offsets):
             first, last = entry.data_offsets
@@ -150,7 +152,8 @@ class TensorFile:
         return self.read_bytes(name).view(DTYPES[dtype]).reshape(shape)
 
     def _read(self, start: int, stop: int) -> npt.NDArray[np.uint8]:
-        content, done = np.empty(stop - start, np.uint8), 0
+        content = np.empty(stop - start, np.uint8)
+        done = 0
         with self._reading():
             while done < len(content):
                 piece = content[done : done + COPY_BYTES].data

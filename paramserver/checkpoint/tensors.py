@@ -138,7 +138,8 @@ class TensorWriter:
     """
 
     def __init__(self, file: BufferedWriter, spans: Spans, metadata: Mapping[str, str]) -> None:
-        self._file, self.metadata = file, metadata
+        self._file = file
+        self.metadata = metadata
         self._left = dict(spans)
 
     def append(self, name: str, piece: npt.NDArray[Any]) -> None:

@@ -175,7 +175,8 @@ class _Group(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the subcommand's name, the loaded subcommand, and its arguments."""
-        name, commands = args[0], self._group.commands
+        name = args[0]
+        commands = self._group.commands
         if name not in commands:
             nested = [
                 f" (did you mean {word} {name}?)"

@@ -72,17 +72,22 @@ def run_in_foreground(
     Raises:
         TryAgain: The coordinator is unreachable and no run is active.
     """
-    join, lifeline, bootstrap = options.join, options.lifeline, options.bootstrap
+    join = options.join
+    lifeline = options.lifeline
+    bootstrap = options.bootstrap
     info = read_bootstrap_info(lifeline) if lifeline is not None else None
     info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
     monitor = watch_coordinator if join is not None else None
     if info is not None:
-        join, secret, monitor = info.join, info.secret, None
+        join = info.join
+        secret = info.secret
+        monitor = None
         # A launched cluster has its own secret, whatever this machine's environment says.
         cluster = config.cluster.model_copy(update={"tls": TlsConfig()})
         config = config.model_copy(update={"cluster": cluster})
         if info.remote:
-            config, monitor = listening_toward(config, info.join), watch_driver
+            config = listening_toward(config, info.join)
+            monitor = watch_driver
         if info.tunneled:
             config = behind_tunnel(config)
     peer = Peer(
@@ -170,7 +175,8 @@ async def _serve(
     The peer stops on a signal, when its launcher closes the ``lifeline`` pipe, or when ``monitor``
     raises an error.
     """
-    stop, startup = asyncio.Event(), asyncio.timeout(None)
+    stop = asyncio.Event()
+    startup = asyncio.timeout(None)
     starting = True
 
     def leave(reason: str) -> None:

@@ -93,7 +93,8 @@ class Invitation:
     """
 
     def __init__(self, cluster: ClusterConfig, path: Path, *, embedded: bool) -> None:
-        self._cluster, self._path = cluster, path
+        self._cluster = cluster
+        self._path = path
         self._zookeeper = None if embedded else cluster.zookeeper.address
         self._created = self._shown = False
 
@@ -107,7 +108,8 @@ class Invitation:
     def show(self, address: str) -> None:
         """Print the commands that join the peer at ``address``, and never the secret itself."""
         self._shown = True
-        cluster, host = self._cluster, split_address(address)[0]
+        cluster = self._cluster
+        host = split_address(address)[0]
         where = {"--zookeeper": self._zookeeper} if self._zookeeper else {"--join": address}
         name = cluster.name if cluster.name != ClusterConfig().name else None
         options = to_options({**where, "cluster.name": name})

@@ -56,7 +56,8 @@ async def _thread_for(generator: Generator[Any, Any]) -> AsyncIterator[SerialExe
 
 async def write_batches(path: Path, dim: int, batches: AsyncIterator[Batch]) -> int:
     """Write batches to a file, and count their rows; see `SparseTableClient.export_parquet`."""
-    writer, rows = _writer(path, dim), 0
+    writer = _writer(path, dim)
+    rows = 0
     async with _thread_for(writer) as thread:
         await thread.submit(next, writer)
         async for batch in batches:
@@ -97,7 +98,8 @@ class RowSource:
 
     async def check(self) -> int:
         """Read all rows, and return the number of batches. Raise `UserError` if a row is invalid."""
-        batches, count = self._batches(), 0
+        batches = self._batches()
+        count = 0
         async with _thread_for(batches) as thread:
             while await thread.submit(next, batches, None) is not None:
                 count += 1
@@ -105,7 +107,8 @@ class RowSource:
 
     async def read_into(self, consume: Callable[[Ids, Floats], Awaitable[None]]) -> int:
         """Await ``consume`` for each batch in turn, and return the number of rows."""
-        batches, rows = self._batches(), 0
+        batches = self._batches()
+        rows = 0
         async with _thread_for(batches) as thread:
             while (batch := await thread.submit(next, batches, None)) is not None:
                 await consume(*batch)
@@ -127,7 +130,8 @@ class RowSource:
 
     def _read(self, file: Path) -> Iterator[Batch]:
         regular_file_size(file)  # refuses a pipe, which would block
-        size, first = max(BATCH_BYTES // (KEY_BYTES + 4 * self.dim), 1), 0
+        size = max(BATCH_BYTES // (KEY_BYTES + 4 * self.dim), 1)
+        first = 0
         with pq.ParquetFile(
             file, buffer_size=READ_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
         ) as reader:
@@ -150,7 +154,8 @@ class RowSource:
             if schema.names.count(name) != 1:
                 names = join_first([*map(repr, schema.names)], MAX_LISTED_COLUMNS)
                 raise ValueError(f"it needs one column {name!r}, but has {names}: pass {option}")
-        ids, weights = schema.field(self.id_column).type, schema.field(self.weights_column).type
+        ids = schema.field(self.id_column).type
+        weights = schema.field(self.weights_column).type
         if not pa.types.is_integer(ids):
             raise ValueError(f"column {self.id_column!r} must have integers, not {ids}")
         is_list = isinstance(weights, pa.ListType | pa.LargeListType | pa.FixedSizeListType)
@@ -166,7 +171,8 @@ class RowSource:
             if len(rows := np.flatnonzero(np.asarray(invalid))):
                 raise ValueError(f"row {first + rows[0]}, counted from 0, has {problem}")
 
-        ids, lists = batch[self.id_column], batch[self.weights_column]
+        ids = batch[self.id_column]
+        lists = batch[self.weights_column]
         refuse(ids.is_null(), f"a null in column {self.id_column!r}")
         refuse(lists.is_null(), f"a null in column {self.weights_column!r}")
         lengths = np.asarray(lists.value_lengths())

@@ -145,7 +145,8 @@ async def read_version(router: Router, minimum: int, timeout: float) -> Publishe
     """
     if (number := await await_version(router, minimum, timeout)) is None:
         return None
-    spec, started = router.entry.spec, asyncio.get_running_loop().time()
+    spec = router.entry.spec
+    started = asyncio.get_running_loop().time()
     weights = aligned(spec.size)
 
     async def read(version: int) -> list[int]:

@@ -70,7 +70,8 @@ class NumberedPush:
         cannot have been applied, it is repeated with a new ticket. The slices of the whole group share
         one ticket, because a retry may divide them differently. It never merges groups.
         """
-        group, tickets = call.group, self._tickets
+        group = call.group
+        tickets = self._tickets
         if not (is_retry := whole[0] in tickets):
             tickets.update(dict.fromkeys(whole, self.window.ticket))
         if is_retry:
@@ -115,7 +116,8 @@ class NumberedPush:
 
     async def _await_round(self, call: GroupCall, rules: Callable[[], RoundRules]) -> None:
         """Poll a primary until it has committed the DiLoCo round that this push has joined."""
-        router, committed = call.router, False
+        router = call.router
+        committed = False
         header = router.table, *self.me, self.sequence, self.window.acknowledged_below
         while not committed:
             poll = AwaitRound(*header, call.group.refs, rules())

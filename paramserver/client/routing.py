@@ -48,9 +48,12 @@ class SliceGroup:
     """
 
     def __init__(self, entry: TableEntry, member: Member, indices: Sequence[int]) -> None:
-        self.entry, self.member, self.indices = entry, member, tuple(indices)
+        self.entry = entry
+        self.member = member
+        self.indices = tuple(indices)
         bounds = entry.spec.bounds
-        self.start, self.stop = bounds[indices[0]], bounds[indices[-1] + 1]
+        self.start = bounds[indices[0]]
+        self.stop = bounds[indices[-1] + 1]
         self.refs = [SliceRef(index, entry.chain_versions[index]) for index in indices]
 
 
@@ -62,7 +65,8 @@ def group_slices(
     Each group gets one request, which carries ``arrays`` float32 arrays of the group's size. A group
     is ended before these would exceed `MAX_BODY_BYTES`.
     """
-    bounds, chains = entry.spec.bounds, entry.chains
+    bounds = entry.spec.bounds
+    chains = entry.chains
     runs: list[list[int]] = []
     for index in slices:
         if (
@@ -167,8 +171,11 @@ class Router:
     def __init__(
         self, pool: ConnectionPool, source: MapSource, table: str, attempt: int, *, timeout: float
     ) -> None:
-        self.pool, self.source, self.timeout = pool, source, timeout
-        self.table, self.attempt = table, attempt
+        self.pool = pool
+        self.source = source
+        self.timeout = timeout
+        self.table = table
+        self.attempt = attempt
         self.poller = MapPoller(source)
         self.transferred = 0
         entry = source.view.map.tables.get(table)
@@ -194,7 +201,8 @@ class Router:
             entry = find_table(cluster_map, self.table)
             if entry.attempt != self.attempt:
                 raise UnknownTable(f"table {self.table!r} was dropped and recreated: open it again")
-            self._known, self._groups = (cluster_map, entry), {}
+            self._known = (cluster_map, entry)
+            self._groups = {}
         return self._known[1]
 
     def _raise_if_rolled_back(self, cluster_map: ClusterMap) -> None:
@@ -256,7 +264,8 @@ class Router:
         ``is_outdated`` is called with the table's entry in the current map and in each new one. Once it
         returns True, ``work`` is canceled and the result is None.
         """
-        view, scope = self.source.view, asyncio.timeout(None)
+        view = self.source.view
+        scope = asyncio.timeout(None)
 
         def check() -> None:
             entry = view.map.tables.get(self.table)
@@ -306,7 +315,8 @@ class Router:
             UnknownTable: The table was dropped.
             RequestFailed, NotReady: A group got no reply in time; the message names its peer.
         """
-        deadline, groups = deadline or Deadline(self.timeout), self.groups(slices, arrays)
+        deadline = deadline or Deadline(self.timeout)
+        groups = self.groups(slices, arrays)
         self.poller.start(deadline)
         try:
             return await self._deliver(send, deadline, groups, arrays)
@@ -327,7 +337,8 @@ class Router:
         if len(groups) != 1:
             tasks = [self._deliver(send, deadline, [group], arrays) for group in groups]
             return [result for results in await gather_or_cancel(tasks) for result in results]
-        group, retry = groups[0], RetryState(self.source, deadline, self.record_progress)
+        group = groups[0]
+        retry = RetryState(self.source, deadline, self.record_progress)
         while True:
             try:
                 return [await send(GroupCall(self, group, retry))]

@@ -379,7 +379,8 @@ class SparseTableClient:
 
         self._require_no_steps()
         source = parquet.RowSource(check_path("path", path), self.dim, id_column, weights_column)
-        batches, expire_after = await source.check(), self.spec.expire_after
+        batches = await source.check()
+        expire_after = self.spec.expire_after
         if expire_after is not None and batches > expire_after:
             raise UserError(
                 f"importing {path} takes {batches} updates, so its first rows would expire meanwhile: "
@@ -403,7 +404,8 @@ class SparseTableClient:
 
     def _flatten(self, ids: object, rows: object, noun: str) -> tuple[Ids, Floats]:
         """Return ids as int64 [n], and their rows as float32 [n, dim]; errors call these ``noun``."""
-        array, values = as_ids(self.name, ids), as_array(self.name, "", rows)
+        array = as_ids(self.name, ids)
+        values = as_array(self.name, "", rows)
         if values.shape != (*array.shape, self.dim) and (array.size or values.size):
             raise UserError(
                 f"table {self.name!r} expects {noun} of shape {[*array.shape, self.dim]} for ids of "

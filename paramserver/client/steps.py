@@ -155,13 +155,17 @@ class StepPush:
         rows_checked: bool = False,
         remote: Remote | None = None,
     ) -> None:
-        self._router, self._step, self._remote = router, step, remote
-        table, entry = router.table, router.entry
+        self._router = router
+        self._step = step
+        self._remote = remote
+        table = router.table
+        entry = router.entry
         self._into = into if entry.spec.combine != "solver" else None
         self._subtrees: list[Subtree] = []
         self._values: list[Floats | Encoded] = []
         self._rows: list[RowPayload] = []
-        bound, self._encoded = 0.0, False
+        bound = 0.0
+        self._encoded = False
         for one in sorted(sums, key=lambda one: one.microbatches.start):
             span = one.microbatches
             self._subtrees.append(Subtree(span.start, span.stop, one.examples, one.weight))
@@ -232,14 +236,16 @@ class StepPush:
 
     async def _send_once(self) -> StepOutcome:
         self._open = set(range(len(self._squares)))
-        self._measure, self._norm = self._clips, None
+        self._measure = self._clips
+        self._norm = None
         self._committed.clear()
         if self._into is not None:
             self._into.steps.fill(-1)  # a failure may leave any slice partly overwritten
         await self._round()
         held = self._held
         if self._open:
-            self._measure, self._norm = False, global_norm(self._squares)
+            self._measure = False
+            self._norm = global_norm(self._squares)
             await self._round()
             held += self._held
         committed = min(self._committed)
@@ -249,7 +255,8 @@ class StepPush:
 
     def _round(self) -> Awaitable[object]:
         """Send the request to every slice whose step is still open, and wait for the replies."""
-        router, remote = self._router, self._remote
+        router = self._router
+        remote = self._remote
         if remote is None:
             arrays = len(self._values) or 1
             return router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
@@ -304,7 +311,10 @@ class StepPush:
 
         With global-norm clipping, polling also ends when the primary returns its sums of squares.
         """
-        group, retry, remote, held = call.group, call.retry, self._remote, 0.0
+        group = call.group
+        retry = call.retry
+        remote = self._remote
+        held = 0.0
         while True:
             if remote is None:
                 reply = await self._request(call, self._into)
@@ -316,7 +326,8 @@ class StepPush:
             if not self._bounded:
                 retry.restart()
             elif retry.deadline.remaining <= 0:
-                table, first = self._router.table, self._subtrees[0].start
+                table = self._router.table
+                first = self._subtrees[0].start
                 raise DeadlineExceeded(
                     f"step {self._step} of table {table!r} is still missing microbatches "
                     f"after {self._router.timeout:g} s: push microbatch {first} again"
@@ -346,7 +357,9 @@ class StepPush:
 
         `PushSums` describes the tokens ``staged`` and ``handed``.
         """
-        refs, timeout, wait = call.group.refs, self._router.timeout, self._wait
+        refs = call.group.refs
+        timeout = self._router.timeout
+        wait = self._wait
         create = partial(self._message, slices=refs, measure=self._measure, norm=self._norm)
         subtrees: list[Subtree] = []
         body: list[memoryview] = []
@@ -359,7 +372,8 @@ class StepPush:
                 await call.request(create(some, wait=0.0), their_body, timeout=timeout)
         if self._bounded:
             remaining = call.retry.remaining
-            timeout, wait = min(timeout, remaining + wait), min(wait, remaining)
+            timeout = min(timeout, remaining + wait)
+            wait = min(wait, remaining)
         message = create(
             subtrees, wait=wait, return_weights=bool(into), staged=staged, handed=handed
         )
@@ -378,8 +392,10 @@ class StepPush:
 
     def _portions(self, call: GroupCall) -> list[tuple[list[Subtree], list[memoryview]]]:
         """Return the subtrees and the body of each request for a group; see `MAX_SUMS_BYTES`."""
-        subtrees, dense = [*self._subtrees], [*map(call.part, self._values)]
-        rows, row_bytes = [], 0
+        subtrees = [*self._subtrees]
+        dense = [*map(call.part, self._values)]
+        rows = []
+        row_bytes = 0
         for index, payload in enumerate(self._rows):
             counts, buffers = payload.of(call.group)
             subtrees[index] = subtrees[index]._replace(rows=counts)

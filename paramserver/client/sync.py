@@ -63,7 +63,8 @@ class _ClientThread:
         return self._connected.result()
 
     async def _serve(self) -> None:
-        self._main, self._loop = asyncio.current_task(), asyncio.get_running_loop()
+        self._main = asyncio.current_task()
+        self._loop = asyncio.get_running_loop()
         try:
             if self._closing:  # closed before the event loop started
                 raise asyncio.CancelledError
@@ -161,7 +162,8 @@ class _SyncHandle(Generic[Handle]):
     """The base class of the blocking handles to dense tables and to sparse tables."""
 
     def __init__(self, client: SyncClient, table: Handle) -> None:
-        self._client, self.name = client, table.name
+        self._client = client
+        self.name = table.name
         self._table: Handle = table
 
     def __repr__(self) -> str:
@@ -320,7 +322,8 @@ class SyncSparseTable(_SyncHandle[SparseTableClient]):
 
     def __init__(self, client: SyncClient, table: SparseTableClient) -> None:
         super().__init__(client, table)
-        self.dim, self.spec = table.dim, table.spec
+        self.dim = table.dim
+        self.spec = table.spec
 
     def __repr__(self) -> str:
         return f"<SyncSparseTable {self.name!r}, dim={self.dim}>"

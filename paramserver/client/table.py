@@ -75,7 +75,9 @@ class TableClient:
     """
 
     def __init__(self, router: Router, me: PeerId) -> None:
-        self.name, self.router, self.me = router.table, router, me
+        self.name = router.table
+        self.router = router
+        self.me = me
         self._window = PushWindow()
         self._pulled: list[int] | None = None
         """The version of each slice at the last `pull`."""
@@ -175,7 +177,8 @@ class TableClient:
         buffer = PulledTable(spec)
         step = check_integer(step) if step is not None else None
         await read_one_step(self.router, partial(self._read, buffer), step)
-        self._pulled, self._step = buffer.versions.tolist(), int(buffer.steps.min())
+        self._pulled = buffer.versions.tolist()
+        self._step = int(buffer.steps.min())
         return unflatten(spec, buffer.weights)
 
     async def _read(self, buffer: PulledTable, step: int | None) -> list[int]:
@@ -463,7 +466,8 @@ class TableClient:
             Evicted: This worker was evicted from the run.
             ShardFull: The slices in ``detail["slices"]`` applied nothing; the others did.
         """
-        count, scale = self.router.entry.slices, check_number("scale", scale)
+        count = self.router.entry.slices
+        scale = check_number("scale", scale)
         if learning_rate is not None:
             learning_rate = check_number("learning_rate", learning_rate, 0, MAX_RATE)
         payload = RowPayload(self.name, rows, count) if rows else None

@@ -24,7 +24,8 @@ from paramserver.shard.vectors.messages import (
     Summand,
 )
 
-WEIGHTS, GRADIENT = "weights", "gradient"
+WEIGHTS = "weights"
+GRADIENT = "gradient"
 """The names of the two predefined vectors.
 
 "weights" is the table's weights. In a solver's run, "gradient" is the last step's summed gradient.
@@ -59,7 +60,9 @@ class TableVectors:
     """
 
     def __init__(self, router: Router) -> None:
-        self._router, self._table, self._owner = router, router.table, 0
+        self._router = router
+        self._table = router.table
+        self._owner = 0
         self._ids = {WEIGHTS: 0, GRADIENT: 1}
         self._last_id = 1
         self._request = 0

@@ -61,12 +61,15 @@ class StepSearch:
         ``steps`` are the steps that the slices hold. If the result is False, `step` is the one to ask
         for next.
         """
-        low, high = min(steps), max(steps)
+        low = min(steps)
+        high = max(steps)
         if self.oldest <= low and (low == high or low < self.step):
-            self.step, self._lead = low, self._lead // 4
+            self.step = low
+            self._lead = self._lead // 4
             return low == high
         if high > self.step:
-            self.step, self._lead = high + self._lead, 2 * self._lead + 1
+            self.step = high + self._lead
+            self._lead = 2 * self._lead + 1
         return False
 
 
@@ -105,7 +108,8 @@ async def read_held_step(
     ``started`` is the event loop time at which the pull began. The slower it is, the longer it holds.
     """
     now = asyncio.get_running_loop().time
-    search, reader = StepSearch(oldest), secrets.token_hex(8)
+    search = StepSearch(oldest)
+    reader = secrets.token_hex(8)
     try:
         for _ in range(MAX_HELD_READS):
             seconds = min(router.timeout + 2 * (now() - started), MAX_HOLD_SECONDS)

@@ -163,7 +163,8 @@ class Replica(Generic[C]):
         uncommitted ones. A joining successor needs a snapshot, and so does a backup during a handoff.
         """
         self.position = position
-        self._in_flight, self._join_lag = None, math.inf
+        self._in_flight = None
+        self._join_lag = math.inf
         self._needs_acks = position.successor is not None and not position.successor_joining
         self._needs_acks |= self._diverged  # which commits nothing, even at the tail
         if self._needs_acks and position.handoff:
@@ -298,8 +299,10 @@ class Replica(Generic[C]):
         """Record that the successor and all replicas after it have acknowledged ``batch``."""
         if self._in_flight is None or self._in_flight[0] is not batch:
             return  # already failed, or from an earlier chain version
-        self._lease_start, self._in_flight = max(self._lease_start, self._in_flight[1]), None
-        self._acked_seq, self._match_index = batch.batch_seq, batch.last_index
+        self._lease_start = max(self._lease_start, self._in_flight[1])
+        self._in_flight = None
+        self._acked_seq = batch.batch_seq
+        self._match_index = batch.last_index
         self._truncate_log(self.last_index - batch.last_index)
         if self._needs_acks:
             self.commit_index = max(self.commit_index, batch.last_index)
@@ -315,8 +318,10 @@ class Replica(Generic[C]):
         snapshot, 100 while those are sent, and then 10 and 1. If a round does not shrink the lag by a
         quarter, the changes come about as fast as the successor takes them, and only waiting helps.
         """
-        lag, before = len(self._log), self._join_lag
-        self._join_lag, self._needs_acks = lag, lag <= MAX_JOIN_LAG or lag > 0.75 * before
+        lag = len(self._log)
+        before = self._join_lag
+        self._join_lag = lag
+        self._needs_acks = lag <= MAX_JOIN_LAG or lag > 0.75 * before
 
     def on_failure(self, batch: Batch[C]) -> None:
         """Record that ``batch`` was not acknowledged; the next batch will resend its changes."""

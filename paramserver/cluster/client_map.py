@@ -54,7 +54,8 @@ def parse_client_map(document: object) -> ClusterMap:
 
 
 def _parse_known_part(document: Any) -> PartialMap:
-    tables, unreadable = {}, {}
+    tables = {}
+    unreadable = {}
     for name, entry in document["tables"].items():
         storage = entry.get("storage") and _known_keys(TableStorage, entry["storage"])
         try:

@@ -102,7 +102,8 @@ def last_change(cluster_map: ClusterMap, table: str) -> MapVersion:
 
     Pass the result to `ClusterMap.has_seen` to learn whether another map includes that change.
     """
-    entry, run = cluster_map.tables[table], cluster_map.run_of(table)
+    entry = cluster_map.tables[table]
+    run = cluster_map.run_of(table)
     return MapVersion(entry.timeline, max(entry.chain_version, run.chain_version if run else 0))
 
 

@@ -404,7 +404,8 @@ class ClusterMap(FrozenModel):
 
     def chains_of(self, table: str) -> list[Chain]:
         """Return a table's chains in slice order."""
-        entry, owner = self.tables[table], ChainOwner("table", table)
+        entry = self.tables[table]
+        owner = ChainOwner("table", table)
         return [self._chain(block, entry.replicas, owner) for block in entry.blocks]
 
     def _chain(self, block: Block, replicas: int, owner: ChainOwner) -> Chain:
@@ -463,7 +464,8 @@ class ClusterMap(FrozenModel):
 
     def _least_loaded_first(self, shards: Sequence[Member]) -> list[Member]:
         """Sort shards by the number of elements in all their replicas, then in their primaries."""
-        held, served = Counter[Member](), Counter[Member]()
+        held = Counter[Member]()
+        served = Counter[Member]()
         for name, entry in self.tables.items():
             for chain in self.chains_of(name):
                 elements = entry.spec.size * chain.slices // entry.slices

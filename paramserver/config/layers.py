@@ -188,7 +188,8 @@ def merge_flags(flags: Iterable[tuple[str, object]]) -> dict[str, object]:
     """
     merged: dict[str, object] = {}
     for key, given in flags:
-        value, earlier = to_builtin(given), merged.get(key)
+        value = to_builtin(given)
+        earlier = merged.get(key)
         if earlier is None:
             merged[key] = value
         elif value is not None and not _is_same(earlier, value):

@@ -120,7 +120,8 @@ async def run_driver_process(peer: Peer, secret: ClusterSecret, state: RunState)
 
     The result describes what went wrong, or is None on success. Cancelling the call kills the process.
     """
-    config, name = peer.config, new_identity(None, "driver").name
+    config = peer.config
+    name = new_identity(None, "driver").name
     cluster = config.cluster.model_copy(update={"port": 0})
     status = config.status.model_copy(update={"port": 0})
     config = config.model_copy(update={"cluster": cluster, "status": status})
@@ -142,7 +143,8 @@ async def _watch(peer: Peer, child: Child, name: str) -> str | None:
 
     Return a description of what went wrong, or None if the driver exited successfully.
     """
-    coordinator, patience = peer.coordinator, peer.config.cluster.recovery_timeout
+    coordinator = peer.coordinator
+    patience = peer.config.cluster.recovery_timeout
     left = max(patience, MIN_START_TIMEOUT)
     while (code := child.process.poll()) is None:
         await asyncio.sleep(POLL_INTERVAL)

@@ -85,7 +85,8 @@ class ReceiveBuffer(RequestBody):
 
     def release(self) -> None:
         """Return the buffer to the pool. Idempotent."""
-        quota, self.quota = self.quota, None
+        quota = self.quota
+        self.quota = None
         if quota is not None:
             quota.budget.release(quota, self._whole)
 

@@ -263,7 +263,8 @@ def fill(into: Sequence[memoryview], body: Sequence[Buffer]) -> bool:
                 target = next(targets)
             count = min(len(piece), len(target))
             copy_bytes(target[:count], piece[:count])
-            target, piece = target[count:], piece[count:]
+            target = target[count:]
+            piece = piece[count:]
     return True
 
 

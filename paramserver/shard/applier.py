@@ -128,7 +128,8 @@ class Applier:
             A future that resolves when the result is published, or raises the work's error.
         """
         queued = _QueuedWork(work, release, asyncio.get_running_loop().create_future())
-        position, is_next = len(self._queue), True
+        position = len(self._queue)
+        is_next = True
         for index in reversed(range(position)):
             earlier = self._queue[index]
             if earlier.work.table is work.table:
@@ -251,7 +252,8 @@ class Applier:
                     queued.done.set_exception(ConnectionLost("this shard is shutting down"))
                     queued.done.exception()  # mark as retrieved: it may have no waiter
             with self._device_lock:
-                device, self._device = self._device, None
+                device = self._device
+                self._device = None
             if device is not None:
                 device.close()
 
@@ -296,7 +298,8 @@ class Applier:
 
     async def _run_in_thread(self, queued: _QueuedWork) -> None:
         """Run a prepared job on the applier's thread."""
-        loop, job = asyncio.get_running_loop(), queued.job
+        loop = asyncio.get_running_loop()
+        job = queued.job
         assert job is not None
         try:
             runners = await self._prepare(queued.work.table)
@@ -310,7 +313,8 @@ class Applier:
 
     async def _prepare(self, table: ShardTable) -> Runners:
         """Return the device runners of a table's optimizers, compiling them on first use."""
-        loop, runners = asyncio.get_running_loop(), {}
+        loop = asyncio.get_running_loop()
+        runners = {}
         for optimizer in table.optimizers:
             runner = self._optimizers.pop(optimizer, None)
             if runner is None:
@@ -340,7 +344,8 @@ class Applier:
 
     def _complete(self, queued: _QueuedWork, error: Exception | None = None) -> None:
         """Complete work and resolve its future, or schedule a retry if it is waiting for memory."""
-        work, done = queued.work, queued.done
+        work = queued.work
+        done = queued.done
         if work.retry_on_oom and isinstance(error, OutOfMemory | HostOutOfMemory):
             if not queued.oom_logged:
                 log.warning("table %r is waiting for memory: %s", work.table.name, error)
@@ -373,7 +378,8 @@ def _finish_or_fail(queued: _QueuedWork, error: Exception | None) -> Paramserver
 
     An unexpected error may have left the table partially updated, so the table is quarantined.
     """
-    work, job = queued.work, queued.job
+    work = queued.work
+    job = queued.job
     try:
         if error is None and job is not None:
             work.finish(job)

@@ -185,7 +185,8 @@ class Job:
     """
 
     def __init__(self, ops: Sequence[Op]) -> None:
-        self._ops, self._done = ops, 0
+        self._ops = ops
+        self._done = 0
         self.cost = sum([_cost(op) for op in ops])
         self.bounded = True
 
@@ -194,7 +195,8 @@ class Job:
 
     def rewind(self) -> None:
         """Make the next `run` repeat all operations."""
-        self._done, self.bounded = 0, True
+        self._done = 0
+        self.bounded = True
 
     def run(self, runners: Runners) -> None:
         """Run the remaining operations.

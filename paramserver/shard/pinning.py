@@ -25,7 +25,9 @@ from paramserver.shard.table import ShardTable, Work
 from paramserver_kernels.optimizer import state_count
 
 WEIGHTS_TENSOR = "weights"
-MIN_VERSIONS, MAX_VERSIONS, VERSIONS_BYTES = 2, 256, 64 << 20
+MIN_VERSIONS = 2
+MAX_VERSIONS = 256
+VERSIONS_BYTES = 64 << 20
 """Limits on the versions of each slice that a shard pins until a checkpoint chooses its version.
 
 The shard pins as many versions as fit in ``VERSIONS_BYTES``, but at least ``MIN_VERSIONS`` and at
@@ -53,7 +55,8 @@ class SliceSnapshot:
 
 def pin_snapshot(slice_: Slice) -> SliceSnapshot:
     """Return a slice's newest state without copying it. No update of the slice may be running."""
-    weights, state = slice_.weights, slice_.share_state()
+    weights = slice_.weights
+    state = slice_.share_state()
     rows = slice_.rows.pin() if slice_.rows is not None else None
     tensors = dict(zip(_tensor_names(len(state)), (weights.array, *state), strict=True))
     # With a solver, a step ends when its gradient is stored, and the weights change only afterwards.

@@ -54,9 +54,13 @@ def out_shape(shape: Shape, filters: int, window: Window) -> Shape:
 def test_convolution_and_its_gradients(
     engine: Engine, shape: Shape, filters: int, window: Window
 ) -> None:
-    x, w = normal(1, *shape), normal(2, filters, shape[1], *window.size)
-    bias, grad_output = normal(3, filters), normal(4, *out_shape(shape, filters, window))
-    device_x, device_w, device_grad = put(engine, x), put(engine, w), put(engine, grad_output)
+    x = normal(1, *shape)
+    w = normal(2, filters, shape[1], *window.size)
+    bias = normal(3, filters)
+    grad_output = normal(4, *out_shape(shape, filters, window))
+    device_x = put(engine, x)
+    device_w = put(engine, w)
+    device_grad = put(engine, grad_output)
     out, grad_x, grad_w, grad_bias = (engine.empty(a.shape) for a in (grad_output, x, w, bias))
     engine.convolve(device_x, device_w, out, window, Epilogue(put(engine, bias), "tanh"))
     engine.convolve_backward_data(
@@ -67,12 +71,12 @@ def test_convolution_and_its_gradients(
     engine.convolve_backward_filter(device_x, device_grad, alone, window)
     np.testing.assert_array_equal(get(engine, alone), get(engine, grad_w))
 
-    xs, ws, grad64 = x.astype(float), w.astype(float), grad_output.astype(float)
-    expected_out, expected_x, expected_w = (
-        np.empty(grad_output.shape),
-        np.empty(shape),
-        np.empty(w.shape),
-    )
+    xs = x.astype(float)
+    ws = w.astype(float)
+    grad64 = grad_output.astype(float)
+    expected_out = np.empty(grad_output.shape)
+    expected_x = np.empty(shape)
+    expected_w = np.empty(w.shape)
     expected_bias = np.empty(filters)
     reference.convolve(xs, ws, expected_out, window, Epilogue(bias.astype(float), "tanh"))
     reference.convolve_backward_data(
@@ -105,7 +109,8 @@ def test_gradients_match_finite_differences(shape: Shape, filters: int, window: 
         reference.convolve(x, w, out, window)
         return float((out * grad_output).sum())
 
-    grad_x, grad_w = np.empty(shape), np.empty(w.shape)
+    grad_x = np.empty(shape)
+    grad_w = np.empty(w.shape)
     reference.convolve_backward_data(grad_output, w, grad_x, window)
     reference.convolve_backward_filter(x, grad_output, grad_w, window)
     for number in range(12):
@@ -127,17 +132,17 @@ def test_gradients_match_finite_differences(shape: Shape, filters: int, window: 
 def test_result_is_independent_of_other_images_in_batch(
     opencl: OpenCLEngine, channels: int, filters: int, window: Window
 ) -> None:
-    x, w = normal(1, 9, channels, 14, 14), normal(2, filters, channels, 3, 3)
+    x = normal(1, 9, channels, 14, 14)
+    w = normal(2, filters, channels, 3, 3)
     output_shape = (filters, *window.output_size((14, 14)))
     grad_output = normal(3, 9, *output_shape)
-    weights, whole, grad_whole = (
-        put(opencl, w),
-        opencl.empty((9, *output_shape)),
-        opencl.empty(x.shape),
-    )
+    weights = put(opencl, w)
+    whole = opencl.empty((9, *output_shape))
+    grad_whole = opencl.empty(x.shape)
     opencl.convolve(put(opencl, x), weights, whole, window)
     opencl.convolve_backward_data(put(opencl, grad_output), weights, grad_whole, window)
-    one, grad_one = opencl.empty((1, *output_shape)), opencl.empty((1, *x.shape[1:]))
+    one = opencl.empty((1, *output_shape))
+    grad_one = opencl.empty((1, *x.shape[1:]))
     opencl.convolve(put(opencl, x[4:5]), weights, one, window)
     opencl.convolve_backward_data(put(opencl, grad_output[4:5]), weights, grad_one, window)
     np.testing.assert_array_equal(get(opencl, whole)[4:5], get(opencl, one))
@@ -146,12 +151,16 @@ def test_result_is_independent_of_other_images_in_batch(
 
 def test_output_views_do_not_write_out_of_bounds(engine: Engine) -> None:
     window = Window((3, 3), padding=(1, 1))
-    x, w, grad_output = normal(1, 2, 3, 5, 5), normal(2, 4, 3, 3, 3), normal(3, 2, 4, 5, 5)
+    x = normal(1, 2, 3, 5, 5)
+    w = normal(2, 4, 3, 3, 3)
+    grad_output = normal(3, 2, 4, 5, 5)
     sizes = [grad_output.size, x.size, w.size, 4]
     outs = [put(engine, np.full(size + 20, 7, np.float32)) for size in sizes]
     shapes = (grad_output.shape, x.shape, w.shape, (4,))
     views = [out.view(10, shape) for out, shape in zip(outs, shapes, strict=True)]
-    device_x, device_w, device_grad = put(engine, x), put(engine, w), put(engine, grad_output)
+    device_x = put(engine, x)
+    device_w = put(engine, w)
+    device_grad = put(engine, grad_output)
     engine.convolve(device_x, device_w, views[0], window)
     engine.convolve_backward_data(device_grad, device_w, views[1], window)
     engine.convolve_backward_filter(device_x, device_grad, views[2], window, grad_bias=views[3])
@@ -181,7 +190,9 @@ def test_failed_workspace_allocation_keeps_old_workspace(opencl: OpenCLEngine) -
 
 
 def test_invalid_shapes_are_rejected(engine: Engine) -> None:
-    x, w, out = engine.empty((2, 3, 8, 8)), engine.empty((4, 3, 3, 3)), engine.empty((2, 4, 6, 6))
+    x = engine.empty((2, 3, 8, 8))
+    w = engine.empty((4, 3, 3, 3))
+    out = engine.empty((2, 4, 6, 6))
     with pytest.raises(KernelError, match=r"expected shape \[2, 4, 8, 8\]"):
         engine.convolve(x, w, out, Window((3, 3), padding=(1, 1)))
     with pytest.raises(KernelError, match=r"expected x\[B,C,H,W\]"):
@@ -197,8 +208,11 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
 
 
 def test_unsupported_epilogue_is_rejected(engine: Engine) -> None:
-    x, w, out = engine.empty((2, 3, 8, 8)), engine.empty((4, 3, 3, 3)), engine.empty((2, 4, 6, 6))
-    window, bias = Window((3, 3)), engine.empty((4,))
+    x = engine.empty((2, 3, 8, 8))
+    w = engine.empty((4, 3, 3, 3))
+    out = engine.empty((2, 4, 6, 6))
+    window = Window((3, 3))
+    bias = engine.empty((4,))
     with pytest.raises(KernelError, match="convolve: .* derivative"):
         engine.convolve(x, w, out, window, Epilogue(derivative=("tanh", out)))
     with pytest.raises(KernelError, match="unknown activation 'gelu'"):

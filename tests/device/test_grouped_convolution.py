@@ -22,7 +22,8 @@ from tests.device.arrays import get, normal, put
 def test_grouped_convolution_matches_block_diagonal_weights(
     engine: Engine, channels: int, filters: int, groups: int, plane: tuple[int, int], window: Window
 ) -> None:
-    x, bias = normal(1, 2, channels, *plane), normal(2, filters)
+    x = normal(1, 2, channels, *plane)
+    bias = normal(2, filters)
     weights = normal(3, filters, channels // groups, *window.size)
     grad = normal(4, 2, filters, *window.output_size(plane))
     blocks = np.kron(np.eye(groups), np.ones((filters // groups, channels // groups))) > 0

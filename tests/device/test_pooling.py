@@ -56,7 +56,8 @@ def test_pooling_and_its_gradient(
     forward, backward = REFERENCES[kind]
     x = normal(1, *shape)
     output_shape = (*shape[:2], *window.output_size(shape[2:]))
-    out, expected_out = engine.empty(output_shape), np.empty(output_shape)
+    out = engine.empty(output_shape)
+    expected_out = np.empty(output_shape)
     device_x = put(engine, x)
     pool(engine, kind, device_x, out, window)
     forward(x.astype(float), expected_out, *geometry_of(shape, window))
@@ -64,7 +65,8 @@ def test_pooling_and_its_gradient(
 
     y = np.tanh(x)
     grad_output = normal(2, *output_shape)
-    result, expected = engine.empty(shape), np.empty(shape)
+    result = engine.empty(shape)
+    expected = np.empty(shape)
     pool_gradient(
         engine, kind, put(engine, grad_output), put(engine, y), result, window, derivative="tanh"
     )
@@ -104,7 +106,8 @@ def test_gradients_match_finite_differences(kind: Pooling, window: Window) -> No
 def test_max_pool_ties_go_to_first_and_nan_propagates(engine: Engine, window: Window) -> None:
     shape = (1, 1, 4, 4)
     output_shape = (1, 1, *window.output_size((4, 4)))
-    out, result = engine.empty(output_shape), engine.empty(shape)
+    out = engine.empty(output_shape)
+    result = engine.empty(shape)
     ones = put(engine, np.ones(shape, np.float32))
     pool_gradient(
         engine, "max", put(engine, np.ones(output_shape, np.float32)), ones, result, window
@@ -121,7 +124,8 @@ def test_max_pool_ties_go_to_first_and_nan_propagates(engine: Engine, window: Wi
 
 
 def test_invalid_shapes_and_windows_are_rejected(engine: Engine) -> None:
-    x, out = engine.empty((1, 2, 4, 4)), engine.empty((1, 2, 2, 2))
+    x = engine.empty((1, 2, 4, 4))
+    out = engine.empty((1, 2, 2, 2))
     max_pool = partial(pool, engine, "max")
     with pytest.raises(KernelError, match=r"expected shape \[1, 2, 3, 3\]"):
         max_pool(x, out, Window((2, 2)))

@@ -45,11 +45,14 @@ class Run:
     def __init__(self, project: Path, *arguments: str, **settings: Any) -> None:
         config = ScriptConfig(project=ProjectConfig(in_place=False, **settings))
         driver = DriverProject(config, ["train.py", *arguments], Path("out"), Path("out"))
-        self.project, self.snapshot, self.token = project, driver.snapshot, os.urandom(8).hex()
+        self.project = project
+        self.snapshot = driver.snapshot
+        self.token = os.urandom(8).hex()
         folder = project.parent / self.token
         self.service = ProjectService(self.snapshot, driver.destination, folder, lambda: 1, 60)
         self.client = ProjectClient(self.request)
-        self.requests, self.bytes = Counter[type](), Counter[type]()
+        self.requests = Counter[type]()
+        self.bytes = Counter[type]()
         self._late: list[Any] = []
 
     async def request(self, message: Any, body: bytes = b"", into: memoryview | None = None) -> Any:
@@ -68,7 +71,8 @@ class Run:
         return response.message
 
     async def copy_to(self, host: str, limit: int = 1 << 30) -> WorkingCopy:
-        loop, cache = asyncio.get_running_loop(), Cache(self.project.parent / host, limit)
+        loop = asyncio.get_running_loop()
+        cache = Cache(self.project.parent / host, limit)
         copy = WorkingCopy(cache, self.token)
 
         def download(*arguments: Any) -> None:

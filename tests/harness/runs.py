@@ -33,7 +33,8 @@ from paramserver.scheduler.messages import (
     Work,
 )
 
-A, B = PeerId("a", 1), PeerId("b", 1)
+A = PeerId("a", 1)
+B = PeerId("b", 1)
 NUMBERS = itertools.count(1)
 SUMS = {"loss": 1.0, "accuracy": 1.0}
 SPEED = Speed(example=0.001)

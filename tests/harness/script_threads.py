@@ -39,8 +39,10 @@ class Threads:
     """
 
     def __init__(self, directory: Path, **joins: tuple[Place, int]) -> None:
-        self.directory, self.joins = directory, joins
-        self.turn, self.live = threading.Condition(), ["a"]
+        self.directory = directory
+        self.joins = joins
+        self.turn = threading.Condition()
+        self.live = ["a"]
         self.workers = {name: _Worker(self, name) for name in ("a", *joins)}
         self.collectives: dict[int, _Shared] = {}
         self.computed: dict[str, list[str]] = {name: [] for name in self.workers}
@@ -52,7 +54,8 @@ class Threads:
 
         def work(name: str) -> Any:
             with self.turn:
-                local.group, local.script_of = self.workers[name], cache(Script)
+                local.group = self.workers[name]
+                local.script_of = cache(Script)
                 self.wait(lambda: name in self.live or not self.live)
                 assert name in self.live, "the run has ended before this worker could join"
                 Generators(NUMPY).seed(0)
@@ -90,8 +93,11 @@ class _Worker(LocalGroup):
     microbatches = initial_microbatches = 2
 
     def __init__(self, threads: Threads, name: str) -> None:
-        self._threads, self.name, self.members = threads, name, [name]
-        self._number, self._places = 0, list[Place]()
+        self._threads = threads
+        self.name = name
+        self.members = [name]
+        self._number = 0
+        self._places = list[Place]()
         self._wants_meetings = False
         self._oldest = "a"  # as of the last collective
 
@@ -109,7 +115,8 @@ class _Worker(LocalGroup):
         self._threads.confirmed.add(self.name)
 
     def boundary(self, save: SaveState, *, checkpoint: bool = False, place: Place = "step") -> None:
-        threads, collective = self._threads, self.begin("a boundary", 0, ())
+        threads = self._threads
+        collective = self.begin("a boundary", 0, ())
         total = collective.next()
         assert isinstance(total, Total)
         self._places.append(place)
@@ -118,7 +125,8 @@ class _Worker(LocalGroup):
         for name in joiners if self.is_main else ():
             save(threads.directory / name)
             joiner = threads.workers[name]
-            joiner.members, joiner._number = self.members, self._number
+            joiner.members = self.members
+            joiner._number = self._number
             joiner._places = list(self._places)
             threads.live.append(name)
 
@@ -165,7 +173,9 @@ class _Collective:
     """One worker's side of a collective. The live workers take the parts in turn."""
 
     def __init__(self, worker: _Worker, shared: _Shared) -> None:
-        self._worker, self._threads, self._shared = worker, worker._threads, shared
+        self._worker = worker
+        self._threads = worker._threads
+        self._shared = shared
         self._call = shared.calls[worker.name][0]
 
     def next(self) -> Span | Total:
@@ -176,11 +186,14 @@ class _Collective:
             self._worker.meets = self._shared.meets
             self._worker._oldest = next(iter(work.workers))
         else:
-            self._part, self._arrays = work.start, dict[int, Any]()
+            self._part = work.start
+            self._arrays = dict[int, Any]()
         return work
 
     def _poll(self) -> Span | Total | None:
-        shared, live, (_, parts, sizes) = self._shared, self._threads.live, self._call
+        shared = self._shared
+        live = self._threads.live
+        _, parts, sizes = self._call
         if shared.total is not None or not shared.calls.keys() >= {*live}:
             return shared.total
         if (expected := shared.calls[live[0]][0]) != self._call:

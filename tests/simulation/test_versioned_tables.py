@@ -70,7 +70,8 @@ async def newest(table: TableClient) -> tuple[int, int]:
 
 async def die_halfway(world: DurableCluster, call: Awaitable[object]) -> None:
     """Cancel a call when a shard receives the first part of its version."""
-    task, hooks = asyncio.ensure_future(call), world.cluster.fabric.request_hooks
+    task = asyncio.ensure_future(call)
+    hooks = world.cluster.fabric.request_hooks
 
     def cancel(request: object) -> None:
         if isinstance(request, WriteVersion):
@@ -141,7 +142,8 @@ async def a_checkpoint_leaves_out_a_tentative_version(world: DurableCluster) -> 
 
 
 async def a_shutdown_loses_no_version(world: DurableCluster) -> None:
-    table, numbers = await create(world), [0]
+    table = await create(world)
+    numbers = [0]
 
     async def keep_publishing() -> None:
         while True:
@@ -214,13 +216,15 @@ async def all_dtypes_survive_a_failover_and_a_restore(world: DurableCluster) -> 
 
 
 async def a_slow_reader_keeps_up_with_a_fast_writer(world: DurableCluster) -> None:
-    table, pulled = await create(world), []
+    table = await create(world)
+    pulled = []
 
     async def read(client: Client) -> None:
         pulled.append(await newest(await client.open_table("t")))
 
     world.cluster.fabric.uplinks.append(Uplink({"reader"}, 0.03, 1e9))
-    reader, number = Program(world, "reader", read), 0
+    reader = Program(world, "reader", read)
+    number = 0
     while not reader.task.done():
         number = await publish(table, number + 1)
         assert number < 300
@@ -245,7 +249,8 @@ async def a_hold_follows_an_overwritten_version(world: DurableCluster) -> None:
 
 
 async def a_deposed_primary_serves_no_tentative_version(world: DurableCluster) -> None:
-    table, cluster = await create(world), world.cluster
+    table = await create(world)
+    cluster = world.cluster
     await die_halfway(world, publish(table, 9))
     (stale,) = await table.router.send_to_all(lambda call: asyncio.sleep(0, call), slices=[3])
     name = stale.group.member.name
@@ -257,7 +262,8 @@ async def a_deposed_primary_serves_no_tentative_version(world: DurableCluster) -
 
 
 async def nothing_but_a_finite_version_changes_the_table(world: DurableCluster) -> None:
-    table, ones = await create(world), np.ones(SIZE, np.float32)
+    table = await create(world)
+    ones = np.ones(SIZE, np.float32)
     sums = [PartialSum(Span(0, 1), 1, ones)]
     step = StepPush(table.router, table.me, sums, step=0, microbatches=1)
     for call in table.push(ones), table.push_checked(ones), step.send(bounded=True):
@@ -302,7 +308,8 @@ def test_that(script: Callable[[DurableCluster], Awaitable[None]]) -> None:
 
 
 def test_a_push_that_counted_before_its_slice_moved_says_so() -> None:
-    request, rejections = GroupCall.request, [Moved("demoted before the backup's acknowledgment")]
+    request = GroupCall.request
+    rejections = [Moved("demoted before the backup's acknowledgment")]
 
     async def reject_first_reply(*arguments: Any, **options: Any) -> object:
         reply = await request(*arguments, **options)

@@ -82,7 +82,8 @@ def test_which_changes_are_compatible(fields: dict, version: int, problem: str) 
     def listed(part: type) -> dict[str, str]:
         return list_fields("file", create_model("File", parts=(list[part], ...)))
 
-    old, new = create_model("Old", size=(int, 1)), create_model("New", **fields)
+    old = create_model("Old", size=(int, 1))
+    new = create_model("New", **fields)
     found = list(violations({"f/1": listed(old)}, {f"f/{version}": listed(new)}))
     assert [problem in line for line in found] == ([True] if problem else [])
 
@@ -120,7 +121,8 @@ def test_models_predict_as_they_did(tmp_path: Path, release: str, name: str) -> 
 @every_release
 def test_a_run_recognizes_its_data_under_another_fingerprint(tmp_path: Path, release: str) -> None:
     home = copy_case(release, "dense", tmp_path)
-    checkpoint, path = load_latest(home / "out"), home / "data.csv"
+    checkpoint = load_latest(home / "out")
+    path = home / "data.csv"
     spec = checkpoint.spec.model_copy(update={"data_fingerprint": "of another release"})
     checkpoint = replace(checkpoint, spec=spec)
     recipe = recipe_of(checkpoint, [], {"data.path": str(path)})
@@ -134,7 +136,8 @@ def test_a_run_recognizes_its_data_under_another_fingerprint(tmp_path: Path, rel
 @pytest.mark.parametrize(("name", "model"), [("map", ClusterMap), ("config", TableRunSpec)])
 def test_a_znode_is_read_unless_it_is_newer(release: str, name: str, model: type) -> None:
     data = (DIRECTORY / release / f"files/detached/znode-{name}.json").read_bytes()
-    documents, stat = Documents(mock.Mock(), mock.Mock(), NodeReader()), mock.Mock()
+    documents = Documents(mock.Mock(), mock.Mock(), NodeReader())
+    stat = mock.Mock()
     assert isinstance(documents.decode(data, stat).parse(model.model_validate), model)
     newer = json.dumps(json.loads(data) | {"version": 99}).encode()
     refusal = documents.decode(newer, stat).parse(model.model_validate)
@@ -156,7 +159,8 @@ def load_file_log(home: Path) -> object:
     return log.problems and log.excluded
 
 
-MANIFESTS, STATES = "out/checkpoints/log/*.json", "out/checkpoints/*/state.safetensors"
+MANIFESTS = "out/checkpoints/log/*.json"
+STATES = "out/checkpoints/*/state.safetensors"
 READERS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     "model": ("dense", "out/model.safetensors", lambda home: paramserver.load(home / "out")),
     "resume": ("script", MANIFESTS, lambda home: latest(home / "out")),

@@ -122,7 +122,8 @@ class DeviceContext:
                 "install binutils (apt install binutils)"
             )
         with self.translate_errors("open the device"):
-            self.cl_device, inline = match[0], inline_device(match[0])
+            self.cl_device = match[0]
+            inline = inline_device(match[0])
             devices = [self.cl_device, *([] if inline is None else [inline])]
             # An error can invalidate a whole GPU context, so GPU contexts are not shared.
             self.context = shared_context(*devices) if info.type == "cpu" else cl.Context(devices)
@@ -197,7 +198,8 @@ class DeviceContext:
     @contextmanager
     def recording_paused(self) -> Iterator[None]:
         """Suspend any recording, so that kernels launched in the `with` block are enqueued at once."""
-        recorded_before, self.recorded = self.recorded, None
+        recorded_before = self.recorded
+        self.recorded = None
         try:
             yield
         finally:

@@ -114,7 +114,8 @@ class RecordedLaunches:
 
     def __call__(self) -> None:
         """Enqueue all recorded launches without blocking."""
-        device, launches = self._device, self.launches
+        device = self._device
+        launches = self.launches
         if self._inline is None:
             work = sum(launch.work for launch in launches)
             self._inline = device.should_run_inline(work, len(launches))

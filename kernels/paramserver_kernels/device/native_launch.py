@@ -26,7 +26,8 @@ class NativeLaunches:
     """
 
     def __init__(self, queue: Any, launches: Sequence[Launch]) -> None:
-        self._queue, self._launches = queue, launches
+        self._queue = queue
+        self._launches = launches
         self._event = ctypes.c_void_p()
         self._arguments = []
         for launch in launches:

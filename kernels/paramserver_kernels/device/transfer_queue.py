@@ -32,7 +32,8 @@ from paramserver_kernels.engine.device_info import DeviceInfo
 
 MIN_BYTES = 64 << 10
 """The smallest copy that is worth two commands. A smaller one is one command on the compute queue."""
-CHUNK_BYTES, SLOTS = 2 << 20, 16
+CHUNK_BYTES = 2 << 20
+SLOTS = 16
 """The size and the number of the slots, which limit how much can be in transit beside the kernels."""
 
 
@@ -55,14 +56,18 @@ class TransferQueue:
     """
 
     def __init__(self, info: DeviceInfo, compute: Any) -> None:
-        self._info, self._compute = info, compute
-        context, flags, size = compute.context, cl.mem_flags, SLOTS * CHUNK_BYTES
+        self._info = info
+        self._compute = compute
+        context = compute.context
+        flags = cl.mem_flags
+        size = SLOTS * CHUNK_BYTES
         self.queue = cl.CommandQueue(context, compute.device)
         # OpenCL has no call that pins memory. Drivers pin a buffer with this flag, and recognize the
         # addresses of its mapping in copies to and from other buffers.
         backing = cl.Buffer(context, flags.READ_WRITE | flags.ALLOC_HOST_PTR, size)
         access: Any = cl.map_flags.READ | cl.map_flags.WRITE
-        shape, dtype = (SLOTS, CHUNK_BYTES), np.dtype(np.uint8)
+        shape = (SLOTS, CHUNK_BYTES)
+        dtype = np.dtype(np.uint8)
         pinned, _ = cl.enqueue_map_buffer(self.queue, backing, access, 0, shape, dtype)
         self._slots = itertools.cycle(
             [(row, cl.Buffer(context, flags.READ_WRITE, CHUNK_BYTES)) for row in pinned]
@@ -115,7 +120,8 @@ class TransferQueue:
         for start in range(0, len(data), CHUNK_BYTES):
             if len(self._in_transit) == SLOTS:
                 self._finish_oldest()
-            part, (pinned, buffer) = data[start : start + CHUNK_BYTES], next(self._slots)
+            part = data[start : start + CHUNK_BYTES]
+            pinned, buffer = next(self._slots)
             yield offset + start, part, pinned[: len(part)], buffer
 
     def _finish_oldest(self) -> None:

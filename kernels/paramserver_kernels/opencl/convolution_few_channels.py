@@ -26,7 +26,8 @@ class FewChannelsConvolution(CpuConvolution):
     The input gradient is inherited from `CpuConvolution`, and uses the kernels of convolution.cl.
     """
 
-    FORWARD_KERNEL, GROUPS_PER_TILE = "convolve_few_channels", 8
+    FORWARD_KERNEL = "convolve_few_channels"
+    GROUPS_PER_TILE = 8
 
     def __init__(self, device: DeviceContext) -> None:
         self._sums = Workspace(device)

@@ -30,7 +30,8 @@ TILES = (64, 32, 16)
 """The sides of a work-group's tile. A larger tile reads less memory per multiply-add."""
 ENOUGH_GROUPS = 128
 """The number of work-groups that a launch should have: about the compute units of a large GPU."""
-MIN_SLICE, MAX_SLICES = 256, 64
+MIN_SLICE = 256
+MAX_SLICES = 64
 """The limits on the steps of K in a slice, and on the number of slices. Both affect the results."""
 
 _GROUP = (GROUP_SIDE * GROUP_SIDE, 1)

@@ -55,7 +55,8 @@ class Operations:
 
     def _prepare(self, operation: Operation) -> Kernel:
         """Compile a kernel and launch it with zero items, since many drivers compile lazily."""
-        device, group = self._device, self._group(operation, 1)
+        device = self._device
+        group = self._group(operation, 1)
         macros = define({"GROUP_SIZE": group.size, "GROUP_ITEMS": group.items})
         text = macros + source("common.cl", "team.cl", operation.source)
         with device.build_lock([text, operation.name]):
@@ -96,7 +97,8 @@ class HostOperations:
         work: float,
     ) -> None:
         """Run an operation on arrays of 4-byte elements, and wait until the host has the outputs."""
-        device, arrays = self._device, (*inputs, *outputs)
+        device = self._device
+        arrays = (*inputs, *outputs)
         buffers = [
             None
             if array is None

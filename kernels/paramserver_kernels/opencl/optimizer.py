@@ -152,7 +152,8 @@ class OptimizerKernel:
             The float32 bit pattern of the largest magnitude that the updates wrote. It tells the caller
             whether the results are finite.
         """
-        device, mapped = self._device, None
+        device = self._device
+        mapped = None
         work_items = [-(-update.weights.size // ELEMENTS_PER_WORK_ITEM) for update in updates]
         total = sum(work_items)
         if total > self._max_magnitudes.size:

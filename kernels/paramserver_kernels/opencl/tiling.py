@@ -142,7 +142,9 @@ class TuningConfig:
         return Tiling(columns, -(-m // (chunks * tile.rows)) * tile.rows)
 
 
-CLASS_M, CLASS_N, CLASS_K = (32, 128, 512), (64, 512, 2048), (64, 512)
+CLASS_M = (32, 128, 512)
+CLASS_N = (64, 512, 2048)
+CLASS_K = (64, 512)
 """The representative values of M, N and K that define the shape classes."""
 
 

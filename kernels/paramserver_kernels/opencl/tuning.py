@@ -24,7 +24,8 @@ from paramserver_kernels.opencl.gemm import Gemm, gemm_sources
 from paramserver_kernels.opencl.tiling import SHAPE_CLASSES, ShapeClass, TuningConfig
 
 FORMAT_VERSION = 1
-QUICK_TIMEOUT, FULL_TIMEOUT = 10.0, 90.0
+QUICK_TIMEOUT = 10.0
+FULL_TIMEOUT = 90.0
 """The time limits, in seconds, of the quick search on first use and of the full search."""
 ROUND_DURATION = 0.002
 """Seconds for which one configuration is timed per round."""

@@ -49,7 +49,9 @@ NS_PER_VALUE = 1.0
 """The approximate nanoseconds that a kernel needs per value on one core."""
 
 _QUANTIZERS = {"int8": (8, 256), "int4": (4, 64)}
-_TINY, _LARGEST = 0x0D80, 0x7F7F  # magnitudes as bfloat16 bits
+# magnitudes as bfloat16 bits
+_TINY = 0x0D80
+_LARGEST = 0x7F7F
 _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 
@@ -137,7 +139,8 @@ def encode(
     workspace = None
     if launch is not None and codec.name == "top_k":
         workspace = np.empty(layout.blocks * TOP_K_BLOCK // 2, np.uint32)
-    inputs, outputs = (values, base), (residual, payload, workspace)
+    inputs = (values, base)
+    outputs = (residual, payload, workspace)
     _run(launch, ENCODERS[codec.name], inputs, outputs, len(values), layout)
     if launch is not None:  # a kernel encodes NaN and infinity as infinity
         _check_finite(codec, payload, layout)
@@ -192,11 +195,13 @@ def _check_finite(codec: Codec, payload: np.ndarray, layout: Layout) -> None:
 
     For int8 and int4, each block's scale must stay finite when multiplied by the largest integer.
     """
-    halves, largest = payload.view(np.uint16), _LARGEST
+    halves = payload.view(np.uint16)
+    largest = _LARGEST
     if codec.name == "top_k":
         halves = halves[1::2]
     elif codec.name != "bf16":
-        halves, largest = halves[: layout.blocks], largest - (_QUANTIZERS[codec.name][0] - 1 << 7)
+        halves = halves[: layout.blocks]
+        largest = largest - (_QUANTIZERS[codec.name][0] - 1 << 7)
     # The largest positive and negative values, without a temporary array.
     if halves.view(np.int16).max() > largest or halves.max() > largest | 0x8000:
         raise NotFinite("the values contain NaN or infinity")
@@ -267,14 +272,16 @@ def _unpack_bf16(payload: np.ndarray, rows: slice, layout: Layout) -> np.ndarray
 
 
 def _scales_and_codes(payload: np.ndarray, blocks: int) -> tuple[np.ndarray, np.ndarray]:
-    scales, codes = payload[: -(-blocks // 2)], payload[-(-blocks // 2) :]
+    scales = payload[: -(-blocks // 2)]
+    codes = payload[-(-blocks // 2) :]
     return scales.view(np.uint16), codes.view(np.uint8).reshape(blocks, -1)
 
 
 def _quantize(
     bits: int, total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout
 ) -> None:
-    limit, shift = 1 << bits - 1, bits - 1 << 7
+    limit = 1 << bits - 1
+    shift = bits - 1 << 7
     peaks = (total.view(np.uint32) << 1 | total.view(np.uint32) >> 31).max(axis=1)
     rounded = np.minimum((peaks >> 1) + 0xFFFF >> 16, _LARGEST)
     is_used = rounded >= _TINY + shift
@@ -284,7 +291,8 @@ def _quantize(
     levels = total * inverses.view(np.float32)[:, np.newaxis]
     np.rint(levels.clip(np.float32(-limit), np.float32(limit - 1), out=levels), out=levels)
     all_scales, codes = _scales_and_codes(payload, layout.blocks)
-    all_scales[rows], all_scales[layout.blocks :] = scales, 0
+    all_scales[rows] = scales
+    all_scales[layout.blocks :] = 0
     if bits == 8:
         codes[rows] = levels.astype(np.int8).view(np.uint8)
     else:
@@ -299,7 +307,8 @@ def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: Layout) -> 
     scales = _from_bfloat16(halves)
     if bits == 4:  # shifting a code into a byte's upper half keeps its sign but scales it by 16
         pairs = codes.astype(np.uint16)
-        codes, scales = (pairs << 4 | pairs << 8) & 0xF0F0, scales * np.float32(1 / 16)
+        codes = (pairs << 4 | pairs << 8) & 0xF0F0
+        scales = scales * np.float32(1 / 16)
     levels: np.ndarray = codes.view(np.int8).astype(np.float32)
     levels *= scales[:, np.newaxis]
     return levels
@@ -335,7 +344,8 @@ def encode_reference(
     layout = Layout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         padded = np.empty((rows.stop - rows.start) * block, np.float32)
-        total, padded[span.stop - span.start :] = padded[: span.stop - span.start], 0
+        total = padded[: span.stop - span.start]
+        padded[span.stop - span.start :] = 0
         if base is not None:
             np.subtract(values[span], base[span], out=total)
         else:
@@ -383,7 +393,8 @@ def decode_top_k_reference(
     """
     words = payload.reshape(-1, kept)
     at = (words & 0xFFFF) + np.arange(0, length, block)[:, np.newaxis]
-    at, values = at[at < length], (words[at < length] & 0xFFFF0000).view(np.float32)
+    values = (words[at < length] & 0xFFFF0000).view(np.float32)
+    at = at[at < length]
     out[:] = 0 if base is None else base
     out[at] = values if base is None else _flush_tiny(base[at] + values)
 

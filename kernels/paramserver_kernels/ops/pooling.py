@@ -97,7 +97,8 @@ def _windows(geometry: tuple[int, ...]) -> Iterator[tuple[int, int, slice, slice
     h, w, oh, ow, window_y, window_x, stride_y, stride_x, pad_y, pad_x = geometry
     for oy in range(oh):
         for ox in range(ow):
-            top, left = oy * stride_y - pad_y, ox * stride_x - pad_x
+            top = oy * stride_y - pad_y
+            left = ox * stride_x - pad_x
             rows = slice(max(top, 0), min(top + window_y, h))
             yield oy, ox, rows, slice(max(left, 0), min(left + window_x, w))
 

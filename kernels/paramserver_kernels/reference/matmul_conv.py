@@ -61,7 +61,8 @@ def convolve_backward_data(
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
     """Compute a convolution's gradient with respect to its input into `out[B,C,H,W]`."""
-    (pad_y, pad_x), (h, w) = window.padding, out.shape[2:]
+    pad_y, pad_x = window.padding
+    h, w = out.shape[2:]
     padded = np.zeros((*out.shape[:2], h + 2 * pad_y, w + 2 * pad_x), out.dtype)
     # col2im: accumulate each patch's gradient at the input positions it was read from.
     patches = _patches(padded, window)
@@ -107,5 +108,6 @@ def _patches(padded: np.ndarray, window: Window) -> np.ndarray:
         for size, dilation in zip(window.size, window.dilation, strict=True)
     ]
     windows = np.lib.stride_tricks.sliding_window_view(padded, spans, (2, 3), writeable=True)
-    (stride_y, stride_x), (dilation_y, dilation_x) = window.stride, window.dilation
+    stride_y, stride_x = window.stride
+    dilation_y, dilation_x = window.dilation
     return windows[:, :, ::stride_y, ::stride_x, ::dilation_y, ::dilation_x]

@@ -80,7 +80,9 @@ class Dataset:
         return Dataset(name, store.manifest.data_schema, store)
 
     def __repr__(self) -> str:
-        train, validation, test = len(self.train), len(self.validation), len(self.test)
+        train = len(self.train)
+        validation = len(self.validation)
+        test = len(self.test)
         if self.manifest.windows is not None:
             sizes = (("validation", validation), ("test", test))
             return (
@@ -198,7 +200,8 @@ class Dataset:
             IndexError: A position is beyond the epoch.
         """
         order = self._order(seed, epoch)
-        rows, blocks = order.rows(start, stop), self.train.blocks
+        rows = order.rows(start, stop)
+        blocks = self.train.blocks
         if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
             self.store.prefetch(blocks[number] for number in ahead)
         ids = self.train.gather(rows, x, y, w)

@@ -68,7 +68,9 @@ class Pretrained:
 
         ``given`` has the keys that the new recipe sets itself.
         """
-        known, given, old = self.schema.tabular, set(given), self.keys or {}
+        known = self.schema.tabular
+        given = set(given)
+        old = self.keys or {}
         names = [*SCALING_KEYS, "standardize_target", "example_shape", "split_seed"]
         same_task = not given & {"classes", "class_names"}
         if config.kind in TABULAR_FORMATS and known is not None:
@@ -141,7 +143,9 @@ class Pretrained:
         Raises:
             DataError: There are too many classes.
         """
-        schema, known, found = self.schema, self.schema.label_encoder, set(found)
+        schema = self.schema
+        known = self.schema.label_encoder
+        found = set(found)
         if known is None or config.task != schema.task or not self._same_label(labels):
             return None
         new = {key for key in found if known.find(key) is None}
@@ -157,7 +161,8 @@ class Pretrained:
 
     def _same_label(self, labels: Iterable[str]) -> bool:
         """Return True unless the model and the data name different label columns."""
-        known, new = self.schema.tabular, tuple(labels)
+        known = self.schema.tabular
+        new = tuple(labels)
         if known is None or not new or set(known.labels) == set(new):
             return True
         # The default name can stand for any label, but not for another column of the old data.

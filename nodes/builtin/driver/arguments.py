@@ -54,7 +54,8 @@ def sort_sources(
     if is_tabular or batched or isinstance(recipe, Dataset | list | tuple):
         if data is not None:
             raise UserError(f"{caller}: data was passed both positionally and as data=")
-        recipe, data = None, cast(InMemoryData, recipe)
+        data = cast(InMemoryData, recipe)
+        recipe = None
     if recipe is None and data is None:
         raise UserError(f"{caller}: give a recipe, a file of data, or data=(x, y)")
     if not isinstance(recipe, str | Path | Mapping | Recipe | None):
@@ -145,7 +146,9 @@ class RecipeArguments:
         In-memory data is first written to ``directory``, and ``track`` is called with each file. Data
         errors inside the context do not show those files' paths.
         """
-        recipe, data, flags = self.recipe, self.data, self.flags
+        recipe = self.recipe
+        data = self.data
+        flags = self.flags
         if isinstance(recipe, Recipe):
             recipe = _as_document(recipe, flags)
         weights = flags.get("data.sample_weight")
@@ -168,7 +171,8 @@ class RecipeArguments:
             schema: Schema | None = None
             replaced_keys: list[str] = []  # these files of the recipe must not be read
             if isinstance(data, Dataset):
-                schema, replaced_keys = data.schema, ["test_path", "validation_path"]
+                schema = data.schema
+                replaced_keys = ["test_path", "validation_path"]
             elif (
                 keys["data.source"] == "npz" and not is_batched(data) and len(cast(Sized, data)) > 2
             ):

@@ -86,9 +86,11 @@ class FileFeed:
     _first: FileRecord
 
     def __init__(self, recipe: Recipe, run: Path) -> None:
-        self._config, self._log = recipe.data, FileLog(run)
+        self._config = recipe.data
+        self._log = FileLog(run)
         self._watcher = watch(recipe.data, recipe.follow, self._log)
-        self._folder, self._root = self._watcher.folder, self._watcher.folder.location
+        self._folder = self._watcher.folder
+        self._root = self._watcher.folder.location
         if name_in(self._root, run) is not None:
             raise UserError(f"{run} is inside the followed {self._root}: choose another --output")
         self._follow = recipe.follow
@@ -352,17 +354,21 @@ class FileFeed:
 
         A file that has changed after it was read counts too, because its new rows are not learned.
         """
-        log, count, last = self._log, 0, None
+        log = self._log
+        count = 0
+        last = None
         for name, stamp in self._changed.items():
             if self._watcher.files.get(name) == stamp:
-                count, last = count + 1, _printable(f"{name}: {_CHANGED}")
+                count = count + 1
+                last = _printable(f"{name}: {_CHANGED}")
         for position, problem in log.problems.items():
             if log.is_held(position):
                 continue
             name = log.files[position].name
             is_there = log.positions[name] == position and self._watcher.exists(self._locate(name))
             if is_there and name not in log.excluded:
-                count, last = count + 1, _printable(f"{name}: {problem}")
+                count = count + 1
+                last = _printable(f"{name}: {problem}")
         return count, last
 
     def warnings(self) -> dict[ProblemKind, str]:

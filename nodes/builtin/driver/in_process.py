@@ -39,7 +39,8 @@ class _Session(TrainingSession):
     async def _connect_and_drive(
         self, plan: Plan[RecipeTask], stream: EventStream, page: RunPage
     ) -> None:
-        recipe, device = plan.task.recipe, plan.task.recipe.device
+        recipe = plan.task.recipe
+        device = plan.task.recipe.device
         peer = Peer(
             driver_config(recipe, LOOPBACK),
             new_identity("peer-0"),
@@ -53,7 +54,8 @@ class _Session(TrainingSession):
 
 
 class _Runner(Runner):
-    _caller, _session = "paramserver.sklearn", _Session
+    _caller = "paramserver.sklearn"
+    _session = _Session
 
 
 def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
@@ -62,7 +64,8 @@ def train_in_process(data: InMemoryData, **overrides: Any) -> TrainedModel:
     Warnings, and notices about the data's columns, are issued as `UserWarning` instead.
     """
     with tempfile.TemporaryDirectory(prefix="paramserver-fit-") as name:
-        directory, overrides = Path(name), {"cluster.peers": 1, **overrides}
+        directory = Path(name)
+        overrides = {"cluster.peers": 1, **overrides}
         with (
             suppress_echo(),
             record_echo() as lines,

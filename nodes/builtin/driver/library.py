@@ -183,7 +183,9 @@ class Runner:
         self._callbacks = list(callbacks) if isinstance(callbacks, Iterable) else []
         if not isinstance(callbacks, Iterable) or not all(map(callable, self._callbacks)):
             raise UserError(f"{self._caller}: callbacks must be a list of functions")
-        self._output, self._join, self._progress = output, join, progress
+        self._output = output
+        self._join = join
+        self._progress = progress
         name = source_name(recipe)
         self.result = TrainResult(run=new_run_name(name), recipe=name)
         self._used = self._shut_down = False
@@ -210,7 +212,8 @@ class Runner:
         """
         if self._used:
             return
-        self._used, result = True, self.result
+        self._used = True
+        result = self.result
         with reporting(progress=self._progress), contextlib.ExitStack() as stack:
             stack.enter_context(record_outcome(result))
             target, _ = stack.enter_context(open_run(result, self._output))
@@ -239,7 +242,8 @@ class Runner:
         with self._lock:
             if self._ready is None:
                 raise UserError(f"{self._caller}: a runner trains only once: create another one")
-            (run, stack), self._ready = self._ready, None
+            run, stack = self._ready
+            self._ready = None
             self._running = run
         result = self.result
         try:
@@ -263,11 +267,14 @@ class Runner:
         """
         with self._lock:
             self._used = self._shut_down = True
-            ready, self._ready, running = self._ready, None, self._running
+            ready = self._ready
+            self._ready = None
+            running = self._running
         if running is not None:
             running.stop_on_purpose("Runner.shutdown")
         elif ready is not None:
-            self.result.status, self.result.error = "stopped", STOPPED_EARLY
+            self.result.status = "stopped"
+            self.result.error = STOPPED_EARLY
             with reporting(progress=self._progress):
                 ready[1].close()
 

@@ -14,7 +14,8 @@ from paramserver.errors import NotReady
 from paramserver.training import Result
 from paramserver_kernels.errors import KernelError
 
-WIDTH, HEIGHT = 480, 140
+WIDTH = 480
+HEIGHT = 140
 CURVE_COLORS = {"loss": "#1f77b4", "val_loss": "#e6770b"}
 MAX_POINTS = 500
 
@@ -85,7 +86,8 @@ def _loss_chart(result: Result) -> str:
     values = [value for line in lines.values() for value in line if _is_finite(value)]
     if len(epochs) < 2 or not values:
         return ""
-    top, bottom = max(values), min(values)
+    top = max(values)
+    bottom = min(values)
     polylines = "".join(
         f'<polyline fill="none" stroke="{CURVE_COLORS[name]}" stroke-width="1.5" '
         f'points="{_polyline_points(epochs, line, top, bottom)}"/>'
@@ -103,7 +105,8 @@ def _polyline_points(
     epochs: Sequence[int], line: Sequence[float | None], top: float, bottom: float
 ) -> str:
     step = -(-len(line) // MAX_POINTS)
-    x_range, y_range = epochs[-1] - epochs[0], (top - bottom) or 1.0
+    x_range = epochs[-1] - epochs[0]
+    y_range = (top - bottom) or 1.0
     return " ".join(
         f"{(epoch - epochs[0]) / x_range * WIDTH:.1f},{(top - value) / y_range * HEIGHT:.1f}"
         for epoch, value in list(zip(epochs, line, strict=True))[::step]

@@ -23,7 +23,8 @@ FLOPS_PER_MULTIPLY_ADD = 6
 """A multiply-add is two operations, and the backward pass costs twice as much as the forward pass."""
 LAYER_FLOPS_PER_CORE = 4e7
 """A core is worth waking for a layer that gives it this many operations in a step."""
-PEER_FLOPS, PEER_FLOPS_PER_PARAMETER = 1e9, 500
+PEER_FLOPS = 1e9
+PEER_FLOPS_PER_PARAMETER = 500
 """The operations that a peer must compute in a step, in all and for each parameter, to outweigh its
 requests and its copies of the model.
 """
@@ -43,7 +44,9 @@ def choose_peers(task: RecipeTask, cores: int, gpus: int) -> int:
         cores: The number of CPU cores that the run may use.
         gpus: The number of GPUs that it may use; 0 if it computes on the CPU.
     """
-    recipe, model, train = task.recipe, task.model, task.recipe.train
+    recipe = task.recipe
+    model = task.model
+    train = task.recipe.train
     if (recipe.consistency, recipe.mode) != ("bsp", "gradient"):
         return UNSYNCHRONIZED_PEERS
     examples = min(train.batch_size, task.dataset.examples)

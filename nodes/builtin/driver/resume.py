@@ -186,7 +186,8 @@ def match_recipe(checkpoint: Checkpoint, recipe: Recipe) -> Checkpoint:
             "which cannot change: choose another --output"
         )
     check_fixed_keys(stored.dump(), recipe)
-    old, new = stored.train, recipe.train
+    old = stored.train
+    new = recipe.train
     _check_batch_size(recipe, old.batch_size)
     same_schedule = (old.learning_rate, old.warmup) == (new.learning_rate, new.warmup)
     return checkpoint if same_schedule else without_operators_rate(checkpoint)
@@ -218,7 +219,8 @@ def _with_moved_data(checkpoint: Checkpoint, data: Mapping[str, Any]) -> dict[st
 
     This concerns only the files in that directory to which in-memory training data was saved.
     """
-    home, moved = checkpoint.home, dict(data)
+    home = checkpoint.home
+    moved = dict(data)
     for key in SOURCE_KEYS:
         path = parse_location(data[key] or "")
         lost = not isinstance(path, ObjectUrl) and not os.path.exists(path)

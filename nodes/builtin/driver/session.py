@@ -103,7 +103,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         chooses = local and slot is None and not counted
         if chooses and self._checkpoint is not None:  # more workers could mean more microbatches
             stored = stored_recipe(self._checkpoint).cluster
-            recipe, chooses = with_peers(recipe, stored.worker_count), False
+            recipe = with_peers(recipe, stored.worker_count)
+            chooses = False
         elif chooses:  # a guess that is right for small models, for which startup matters most
             least = recipe.cluster.min_auto_peers
             recipe = with_peers(recipe, least, min_in_use=least)
@@ -287,9 +288,13 @@ class TrainingSession(Session[Plan[RecipeTask]]):
 
         ``info`` is the device of the peers if they are local, and otherwise None.
         """
-        result, checkpoint = self.result, self._checkpoint
-        recipe, dataset, local = task.recipe, task.dataset, info is not None
-        pretraining, model = task.pretraining, task.model
+        result = self.result
+        checkpoint = self._checkpoint
+        recipe = task.recipe
+        dataset = task.dataset
+        local = info is not None
+        pretraining = task.pretraining
+        model = task.model
         for key in ("patience", "restore_best"):
             if getattr(recipe.early_stopping, key) and not len(dataset.validation):
                 raise ConfigurationError(
@@ -304,7 +309,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             warnings = check_data(dataset, dataset.examples if solves else recipe.train.batch_size)
             warnings += check_schedule(recipe.scheduled_train, dataset.examples)
         if recipe.mode == "diloco" and checkpoint is None:  # else the local steps cannot change
-            train, launched = recipe.train, self._launched
+            train = recipe.train
+            launched = self._launched
             steps = train.epochs * -(-dataset.examples // train.batch_size)
             workers = len(launched.peers.workers) if launched else recipe.cluster.min_workers
             validations = train.epochs if len(dataset.validation) else 0
@@ -337,7 +343,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             )
         for note in notes + plan.task.batch_norm_warnings():
             echo(note)
-        before, epochs = pretraining.epochs, pretraining.epochs + recipe.train.epochs
+        before = pretraining.epochs
+        epochs = pretraining.epochs + recipe.train.epochs
         tables = len(model.sparse_tables)
         size = pluralize(model.size - model.state, "parameter")
         if tables:
@@ -364,7 +371,8 @@ class TrainingSession(Session[Plan[RecipeTask]]):
         from nodes.run import LaunchedPeers, existing_cluster
         from paramserver.training import Driver
 
-        recipe, launch = plan.task.recipe, self._launched
+        recipe = plan.task.recipe
+        launch = self._launched
         if launch is not None:
             async with self._new_cluster(recipe, page) as (peer, bootstrap):
                 peers = LaunchedPeers(recipe.cluster, launch, peer, bootstrap)
@@ -375,12 +383,14 @@ class TrainingSession(Session[Plan[RecipeTask]]):
                 await self._drive(Driver, plan, recipe, peer, stream)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
-        plan, result = self._plan, self.result
+        plan = self._plan
+        result = self.result
         if plan is None:
             raise ValueError("prepare the session first")
         from nodes.builtin.driver.best_weights import restore_best_weights  # slow to import
 
-        task, recipe = plan.task, plan.task.recipe
+        task = plan.task
+        recipe = plan.task.recipe
         await self._connect_and_drive(plan, stream, page)
         if result.failed_with(Diverged) and stream.run is not None:
             key, rate = suggest_learning_rate(stream.run, task.untrained_loss, recipe.pretrain)

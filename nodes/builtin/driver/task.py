@@ -112,8 +112,11 @@ class RecipeTask:
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Translate the recipe into a run specification; see `Task.spec`."""
-        recipe, train, examples = self.recipe, self.recipe.train, self.dataset.examples
-        solves, batch_size = train.solver is not None, train.batch_size
+        recipe = self.recipe
+        train = self.recipe.train
+        examples = self.dataset.examples
+        solves = train.solver is not None
+        batch_size = train.batch_size
         if solves:
             batch_size = _balanced_batch_size(examples, batch_size)
             workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
@@ -131,10 +134,12 @@ class RecipeTask:
             limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
             optimizer = optimizer.model_copy(update=limits)
         local = optimizer if recipe.mode in ("delta", "average", "diloco") else None
-        outer, diloco = APPLY_DELTA, None
+        outer = APPLY_DELTA
+        diloco = None
         min_slice_bytes = recipe.cluster.min_slice_bytes
         if recipe.mode == "diloco":
-            outer, diloco = recipe.diloco.build_optimizer(), recipe.diloco.build_spec()
+            outer = recipe.diloco.build_optimizer()
+            diloco = recipe.diloco.build_spec()
             min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
         combine: Combine = "mean" if recipe.mode == "average" else "update"
         pull_every = train.pull_every or train.local_steps

@@ -138,10 +138,8 @@ def evaluate_validation(data: Dataset, trained: TrainedModel | None) -> dict[str
 
     Without a model, all outputs are 0. That result shows which metrics these rows define.
     """
-    schema, inputs = (
-        data.schema,
-        InputBatches(len(data.validation), _batches(data, data.validation)),
-    )
+    schema = data.schema
+    inputs = InputBatches(len(data.validation), _batches(data, data.validation))
     width = schema.positions * schema.outputs
     zeros = ((np.zeros((len(batch.x), width)), batch) for batch in inputs.batches)
     batches = zeros if trained is None else trained.run_batches(inputs)

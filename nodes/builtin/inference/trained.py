@@ -222,7 +222,8 @@ class TrainedModel:
 
     def __repr__(self) -> str:
         nouns = ("target",) if self.schema.task == "regression" else ("class", "classes")
-        features, size = pluralize(self.schema.features, "feature"), self.model.size
+        features = pluralize(self.schema.features, "feature")
+        size = self.model.size
         parameters = pluralize(size, "parameter")
         if self.tables:
             features = f"ids and {features}" if self.schema.features else "ids"

@@ -68,7 +68,8 @@ def plan_activations(model: Model, rows: int, *, training: bool) -> ActivationPl
     Returns:
         The layout, for `Activations`.
     """
-    vertices, outputs = model.vertices, model.output_vertices
+    vertices = model.vertices
+    outputs = model.output_vertices
     per_vertex = live_ranges(vertices, outputs, model.backward_plan, rows, training=training)
     buffers = [buffer for group in per_vertex for buffer in group]
     offsets, total = assign_offsets(buffers)
@@ -105,12 +106,15 @@ def plan_segments(model: Model, size: int) -> list[Segment]:
     """
     groups = model.vertex_tensors[:-1]
     sizes = [sum(tensor.size for tensor in group) for group in groups]
-    edges, taken, left = [0], 0, sum(sizes)
+    edges = [0]
+    taken = 0
+    left = sum(sizes)
     for index, own in enumerate(sizes):
         if own and min(taken, left) >= size:
             edges.append(index)
             taken = 0
-        taken, left = taken + own, left - own
+        taken = taken + own
+        left = left - own
     trained = (group for group, v in zip(groups, model.vertices, strict=True) if not v.frozen)
     state = {tensor for tensor in chain(*trained) if tensor.offset >= model.size - model.state}
     segments = []
@@ -196,7 +200,9 @@ class Activations:
         The caller must first enqueue `forward` on the same `x`, the losses, which fill the
         `grad_output` buffers, and the backward pass of all later vertices.
         """
-        engine, rows, plan = self._engine, x.shape[0], self._model.backward_plan
+        engine = self._engine
+        rows = x.shape[0]
+        plan = self._model.backward_plan
         for index in reversed(vertices):
             vertex = self._model.vertices[index]
             layer = vertex.layer
@@ -221,8 +227,10 @@ class Activations:
 
         The result is None if that input needs no gradient.
         """
-        plan, sources = self._model.backward_plan, self._model.vertices[index].sources
-        source, shape = sources[slot].vertex, (rows, *sources[slot].shape)
+        plan = self._model.backward_plan
+        sources = self._model.vertices[index].sources
+        source = sources[slot].vertex
+        shape = (rows, *sources[slot].shape)
         if source == INPUT_VERTEX or not plan.requires_grad[source]:
             return None
         if (index, slot) in plan.first_edges:
@@ -250,8 +258,10 @@ class Activations:
 
         They are for the backward pass if `grads` is given, and for the forward pass otherwise.
         """
-        vertex, rows = self._model.vertices[index], x.shape[0]
-        layer, scratch = vertex.layer, self._scratch[0 if grads is None else 1][index]
+        vertex = self._model.vertices[index]
+        rows = x.shape[0]
+        layer = vertex.layer
+        scratch = self._scratch[0 if grads is None else 1][index]
         return LayerContext(
             self._engine,
             tuple(self._read(source, x) for source in vertex.sources),

@@ -91,7 +91,8 @@ def feature_indices(vertices: Sequence[Vertex], source: VertexRef) -> npt.NDArra
     """
     if source.vertex == INPUT_VERTEX:
         return np.arange(source.size)
-    layer, sources = vertices[source.vertex].layer, vertices[source.vertex].sources
+    layer = vertices[source.vertex].layer
+    sources = vertices[source.vertex].sources
     if not isinstance(layer, Slice) or (indices := feature_indices(vertices, sources[0])) is None:
         return None
     return indices.reshape(layer.inputs).take(range(layer.start, layer.stop), layer.axis).ravel()
@@ -231,7 +232,8 @@ class LayerScope:
         If a configured layer expands to several vertices, `suffix` gives each a unique name.
         """
         name = f"{self.name}.{suffix}" if suffix else self.name
-        vertices, outputs = self.builder.vertices, layer.outputs
+        vertices = self.builder.vertices
+        outputs = layer.outputs
         if (steps := self.builder.steps) is not None:
             layer = time_distributed(layer, steps)
             sources = tuple(VertexRef(one.vertex, (steps, *one.shape)) for one in sources)

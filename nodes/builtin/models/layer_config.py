@@ -420,7 +420,8 @@ class LayerConfig(Section):
         """
         if self.kernel_size is None:
             return Window(input_size, input_size), (0, 0)
-        pooling, is_1d = "pool" in self.type, "1d" in self.type
+        pooling = "pool" in self.type
+        is_1d = "1d" in self.type
 
         def pair(value: Pair | None, default: Pair, height_1d: int) -> Pair:
             first, last = value or default

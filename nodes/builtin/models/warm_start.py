@@ -54,7 +54,8 @@ def warm_start(
     """
     file = _open(path)
     base = pretrained.schema if (pretrained := describe_pretrained(file)) else None
-    classes, features = schema.labels, _match_features(model, path, base, schema)
+    classes = schema.labels
+    features = _match_features(model, path, base, schema)
     known = _class_indices(base, schema)
     reconstructs = bool(features and pretrained and (pretrained.keys or {}).get("reconstruct"))
     reconstructs &= (schema.task, schema.outputs) == ("regression", schema.features)
@@ -85,7 +86,8 @@ def warm_start(
             if (axis := axes.get(tensor.name, -1)) < 0:
                 target[...] = values
                 continue
-            target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
+            target = np.moveaxis(target, axis, 0)
+            values = np.moveaxis(values, axis, 0)
             if reconstructs:
                 target[...] = 0.0
             elif model.positions == 1:  # the logits of a multi-label model are independent
@@ -198,7 +200,8 @@ def _match_features(
     """
     if base is None or base.tabular is None or schema.tabular is None:
         return {}
-    old, new = _feature_names(base), _feature_names(schema)
+    old = _feature_names(base)
+    new = _feature_names(schema)
     if old == new:
         return {}
     index = {name: row for row, name in enumerate(old)}
@@ -209,7 +212,8 @@ def _match_features(
     for name in (name for name in new if name not in index):
         index[name] = next((row for start, row in others.items() if name.startswith(start)), -1)
     rows = np.array([index[name] for name in new], np.intp)
-    shared, matches = (rows >= 0).any(), {}
+    shared = (rows >= 0).any()
+    matches = {}
     for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
             continue
@@ -260,7 +264,8 @@ def _class_axes(model: Model) -> dict[str, int]:
     """Find the tensors that have one entry per class, and return their class axis by tensor name."""
     axes: dict[str, int] = {}
     for index, vertex in enumerate(model.vertices):
-        tensors, layer = model.vertex_tensors[index], unwrap(vertex.layer)
+        tensors = model.vertex_tensors[index]
+        layer = unwrap(vertex.layer)
         if isinstance(layer, Dense) and index in model.output_vertices:
             axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
         elif isinstance(layer, DenseEmbedding) and model.positions > 1:

@@ -96,7 +96,8 @@ def _endless(train: dict[str, Any]) -> dict[str, Any]:
 def check_first_fit(recipe: Recipe, dataset: Dataset) -> list[str]:
     """Return warnings about what the first fit freezes for all later files, such as vocabularies."""
     assert dataset.schema.tabular is not None
-    pipeline, warnings = load_pipeline(dataset.schema.tabular), []
+    pipeline = load_pipeline(dataset.schema.tabular)
+    warnings = []
     operations = [operation for stage in pipeline.stages for operation in stage.operations]
     encoded = {one.column for one in operations if one.type in ("one_hot", "tfidf", "sparse")}
     if fixed := [

@@ -104,7 +104,9 @@ def load_recipe(
     flags = dict(flags or {})
     follows = _asks_to_follow(sets, flags, environ)
     if isinstance(recipe, Mapping):
-        name, document, stem = "recipe", dict[str, Any](recipe), "recipe"
+        name = "recipe"
+        document = dict[str, Any](recipe)
+        stem = "recipe"
     else:
         given = {key for key, value in flags.items() if value is not None}
         given |= {text.partition("=")[0].strip() for text in sets}
@@ -241,7 +243,8 @@ def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str,
         ConfigurationError: That model was trained on a query, and the recipe has none. A model file
             may come from anyone, so nothing in it is run unless the user asks for it.
     """
-    data, query = loaded.config.data, base.keys["sql"] if base.keys else None
+    data = loaded.config.data
+    query = base.keys["sql"] if base.keys else None
     if query and data.sql is None and data.kind in TABULAR_FORMATS:
         raise ConfigurationError(
             "model.weights: was trained on the result of a query, which is never run implicitly: add "
@@ -257,7 +260,8 @@ def check_momentum_is_used(loaded: LoadedConfig[Recipe], name: str) -> None:
 
     A momentum in the recipe file `name` is allowed, so that `--set train.optimizer=adam` works.
     """
-    train, source = loaded.config.train, loaded.provenance["train.momentum"]
+    train = loaded.config.train
+    source = loaded.provenance["train.momentum"]
     ignored = train.momentum and train.optimizer not in MOMENTUM_OPTIMIZERS
     if ignored and source not in (name, DEFAULT):
         raise ConfigurationError(

@@ -63,7 +63,8 @@ class Journal:
         return settings
 
     def _fits(self, trial: Trial, settings: Settings) -> bool:
-        space, params = settings.space, trial.params
+        space = settings.space
+        params = trial.params
         inside = params.keys() == space.keys() and all(params[key] in space[key] for key in space)
         scored = trial.status != "done" or trial.score is not None
         return inside and scored and trial.number <= len(self.trials) + 1

@@ -56,7 +56,8 @@ def find_idle_keys(trials: Iterable[Trial], keys: Iterable[str]) -> list[str]:
     Only trials that are equal in all other keys are compared, so a search that varies several keys at
     random usually allows no conclusion.
     """
-    done, lines = [trial for trial in trials if trial.status == "done"], []
+    done = [trial for trial in trials if trial.status == "done"]
+    lines = []
     for key in keys:
         groups: dict[str, list[Trial]] = {}
         for trial in done:

@@ -53,8 +53,10 @@ class SearchRunner:
     on_start: Callable[[], None]
 
     def __post_init__(self) -> None:
-        trials, seed = self.journal.trials.values(), self.variants.recipe.seed
-        maximize, rise = self.variants.maximize, self.variants.curves_rise
+        trials = self.journal.trials.values()
+        seed = self.variants.recipe.seed
+        maximize = self.variants.maximize
+        rise = self.variants.curves_rise
         self._study = Study(self.settings, trials, maximize=maximize, seed=seed, curves_rise=rise)
         self._directory = self.journal.path.parent
         self._waiting = [one for one in trials if one.status == "unfinished"]

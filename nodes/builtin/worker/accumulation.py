@@ -66,7 +66,8 @@ class Accumulation(NamedTuple):
         """
         if passes == 1:
             return [self]
-        first, middle = Accumulation(self.held, 0, True), Accumulation(self.held + 1, 1, True)
+        first = Accumulation(self.held, 0, True)
+        middle = Accumulation(self.held + 1, 1, True)
         last = Accumulation(self.held + 1, self.added + 1, self.keep)
         return [first, *[middle] * (passes - 2), last]
 

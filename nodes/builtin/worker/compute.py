@@ -96,7 +96,8 @@ class ModelCompute:
         self._read_ahead = ReadAhead(dataset, seed) if reads_ahead else None
         held = max(len(dataset.test), len(dataset.validation), 1)
         held = held if fetch_files is None else EVAL_BATCH_SIZE
-        self._fetch_files, self._test = fetch_files, dataset.test
+        self._fetch_files = fetch_files
+        self._test = dataset.test
         self._gradient_chunks = gradient_chunks
         self._splits_to_fit = splits_to_fit
         self._is_full = False
@@ -257,7 +258,9 @@ class ModelCompute:
         rows = len(span)
         if rows > len(self._x):
             self._x, self._y, self._w = self._buffers(rows)
-        x, y, w = self._learner.input_buffer(rows), self._y[:rows], self._w[:rows]
+        x = self._learner.input_buffer(rows)
+        y = self._y[:rows]
+        w = self._w[:rows]
         self._read(split, epoch, span, x, y, w)
         return x, y, w, None
 
@@ -321,7 +324,9 @@ class ModelCompute:
             if rows > len(self._x):
                 self._x, self._y, self._w = self._buffers(rows)
             part = slice(used, used + rows)
-            x, y, w = self._x[part], self._y[part], self._w[part]
+            x = self._x[part]
+            y = self._y[part]
+            w = self._w[part]
             self._dataset.minibatch(self._seed, epoch, span.start, span.stop, x, y, w)
             used += rows
             ahead += 1
@@ -356,7 +361,8 @@ class ModelCompute:
         if schema.task == "regression":
             outputs = self._model.predictions(outputs)
         if schema.target is not None:
-            outputs, targets = schema.target.inverse(outputs), schema.target.inverse(targets)
+            outputs = schema.target.inverse(outputs)
+            targets = schema.target.inverse(targets)
         test = self._test
         return compute_state(schema, outputs, targets, len(test), w if test.weighted else None)
 

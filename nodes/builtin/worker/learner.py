@@ -98,7 +98,8 @@ class Learner:
         sample_weighted: bool = False,
     ) -> None:
         self._engine = engine
-        self._class_weights, self._sample_weighted = class_weights, sample_weighted
+        self._class_weights = class_weights
+        self._sample_weighted = sample_weighted
         self._pretraining = pretraining
         self._model = model
         self._stochastic = model.is_stochastic
@@ -261,9 +262,11 @@ class Learner:
         Returns:
             The metrics summed over all minibatches.
         """
-        engine, local = self._engine, self._local
+        engine = self._engine
+        local = self._local
         assert local is not None
-        given, result = self._host.upload(weights), self._host.result(out)
+        given = self._host.upload(weights)
+        result = self._host.result(out)
         if local.mode != "diloco" or not self._earlier_steps:
             self._optimizer.reset()
             self._earlier_steps = 0
@@ -305,7 +308,8 @@ class Learner:
         If ``outputs`` [rows, width] is given, it receives the model's outputs. The class weights apply
         only if ``weighted`` is True. The other arguments are as in `gradient`.
         """
-        rows, given = self._load(x, y, sample_weights, sparse), self._host.upload(weights)
+        rows = self._load(x, y, sample_weights, sparse)
+        given = self._host.upload(weights)
 
         def compute() -> None:
             self._forward(given, rows, 0, training=False, weighted=weighted)
@@ -360,7 +364,9 @@ class Learner:
         During the forward pass, the device computes one segment while the host waits for the next one's
         weights. During the backward pass, the host waits for each segment's part of the result.
         """
-        host, activations, segments = self._host, self._activations, self._segments
+        host = self._host
+        activations = self._activations
+        segments = self._segments
         given = host.upload(weights, by_range=True)
         gradient, total = self._gradient_vectors(out, accumulation)
         x = self._inputs(rows)
@@ -421,10 +427,8 @@ class Learner:
         if step == self._local.local_steps:
             raise ModelError(f"more minibatches than local_steps ({step})")
         x, y, position = minibatch[:3]
-        rows, stage = (
-            self._load(x, y, minibatch[3] if len(minibatch) == 4 else None),
-            self._stage_at(position),
-        )
+        rows = self._load(x, y, minibatch[3] if len(minibatch) == 4 else None)
+        stage = self._stage_at(position)
         self._seed_rng(step, position)
         what = self._pretrainer.replay_key(stage, position.microbatch)
         self._replay(
@@ -453,7 +457,8 @@ class Learner:
         gradient: Parameters,
         position: BatchPosition,
     ) -> None:
-        stage, x = self._stage_at(position), self._inputs(rows)
+        stage = self._stage_at(position)
+        x = self._inputs(rows)
         if stage is not None:
             stats = self._stats_of(step)
             self._pretrainer.enqueue(
@@ -563,7 +568,8 @@ class Learner:
 
     def _allocate(self, rows: int) -> None:
         """Allocate the buffers for minibatches of up to ``rows`` examples."""
-        engine, model = self._engine, self._model
+        engine = self._engine
+        model = self._model
         self._replays.clear()
         self._max_batch = 0  # nothing fits if one of these allocations fails
         self._input = engine.staging((rows, model.inputs))
@@ -583,7 +589,8 @@ class Learner:
 
     def _enqueue_loss(self, rows: int, step: int, *, weighted: bool) -> None:
         """Enqueue the loss of the forward pass's outputs, and its gradient with respect to them."""
-        outputs, stats = self._activations.outputs(rows), self._stats_of(step)
+        outputs = self._activations.outputs(rows)
+        stats = self._stats_of(step)
         self._targets.compute_loss(outputs, self._activations, stats, weighted=weighted)
 
     def _inputs(self, rows: int) -> Array:
@@ -623,7 +630,8 @@ class Learner:
         elif pushed is not None:
             norm = euclidean_norm(pushed)
         finite = math.isfinite(loss) and not (norm is not None and math.isnan(norm))
-        sums, second = {"loss": loss}, sum(step[0][1] for step in stats)
+        sums = {"loss": loss}
+        second = sum(step[0][1] for step in stats)
         stage = None if position is None else self._stage_at(position)
         if stage is None:
             if self._model.loss in CLASSIFICATION_LOSSES:  # averaged over a sequence's positions

@@ -20,7 +20,8 @@ import numpy.typing as npt
 from nodes.builtin.data import Dataset
 from paramserver.base import Span
 
-MAX_CHUNK_ROWS, MAX_CHUNK_BYTES = 8192, 32 << 20
+MAX_CHUNK_ROWS = 8192
+MAX_CHUNK_BYTES = 32 << 20
 """The limits of a chunk. Two chunks exist at a time."""
 MIN_READS_PER_CHUNK = 16
 """With fewer reads from a chunk, passing the GIL between the threads costs more than they save."""
@@ -55,7 +56,8 @@ class ReadAhead:
     """
 
     def __init__(self, dataset: Dataset, seed: int) -> None:
-        self._dataset, self._seed = dataset, seed
+        self._dataset = dataset
+        self._seed = seed
         self._thread_dataset = replace(dataset)  # a dataset's cached order is not thread-safe
         # The thread starts with the first chunk, and ends when this object is collected.
         self._thread = ThreadPoolExecutor(1, "read-ahead")
@@ -92,7 +94,8 @@ class ReadAhead:
 
     def _start_measuring(self) -> None:
         self._measuring_since = time.perf_counter()
-        self._measured_rows, self._gathering_seconds = 0, 0.0
+        self._measured_rows = 0
+        self._gathering_seconds = 0.0
 
     def _wrap(self, epoch: int, position: int) -> tuple[int, int]:
         return (epoch, position) if position < self._examples else (epoch + 1, 0)
@@ -115,7 +118,8 @@ class ReadAhead:
         while start < span.stop:
             chunk = self._current
             if chunk is None or chunk.epoch != epoch or start >= chunk.stop:
-                used, chunk = chunk, self._next
+                used = chunk
+                chunk = self._next
                 if chunk is None or not chunk.wait():
                     return False
                 self._current = chunk

@@ -43,7 +43,8 @@ TRIAL_TIMEOUT = 180.0
 """The timeout of a trial, in seconds. Most of a trial's time goes to compiling kernels."""
 FAILURE_TTL = 24 * 3600.0
 """Seconds for which "auto" skips a device that failed, before it gives the device another trial."""
-MAX_ROWS, MAX_MULTIPLY_ADDS = 1024, 10**10
+MAX_ROWS = 1024
+MAX_MULTIPLY_ADDS = 10**10
 """The limits of a trial's minibatch, which keep the reference within seconds."""
 TIMED_STEPS = 5
 TOLERANCE = 0.03
@@ -97,7 +98,8 @@ def choose_device(
                 'set device.select = "auto" or "cpu"'
             )
         return best
-    cpu, since = best_cpu(config.target_cpu), time.time() - FAILURE_TTL
+    cpu = best_cpu(config.target_cpu)
+    since = time.time() - FAILURE_TTL
     candidates = working_devices(best.type, config.target_cpu)
     for kind in dict.fromkeys(info.kind for info in candidates):
         info = next(info for info in candidates if info.kind == kind)
@@ -150,7 +152,8 @@ def _cached_trial(
 
 def _trial_rows(recipe: Recipe, model: Model, dataset: Dataset) -> int:
     """Return the number of examples in a trial: those of one pass in training, within the limits."""
-    train, per_row = recipe.train, sum(layer.multiply_adds for layer in model.layers)
+    train = recipe.train
+    per_row = sum(layer.multiply_adds for layer in model.layers)
     rows = train.batch_size // ((train.microbatches or 1) * train.gradient_chunks)
     rows = min(rows, dataset.examples, MAX_ROWS, MAX_MULTIPLY_ADDS // max(per_row, 1))
     return max(rows, model.min_batch_rows)
@@ -181,7 +184,8 @@ class _Step:
     def __init__(self, engine: Engine, recipe: Recipe, dataset: Dataset) -> None:
         pretraining = Pretraining(recipe.model, recipe.pretrain, dataset)
         self._model = model = pretraining.model
-        self._epoch, self._rows = pretraining.epochs, _trial_rows(recipe, model, dataset)
+        self._epoch = pretraining.epochs
+        self._rows = _trial_rows(recipe, model, dataset)
         self._compute = (SparseModelCompute if model.sparse_tables else ModelCompute)(
             engine,
             model,
@@ -193,10 +197,12 @@ class _Step:
         )
         if isinstance(self._compute, SparseModelCompute):
             self._compute.use_rows(self)
-        weights, self._gradient = aligned(model.size), aligned(model.size)
+        weights = aligned(model.size)
+        self._gradient = aligned(model.size)
         weights[:] = pretraining.initial_weights(0)
         # A layer that starts with zeros would hide errors in the gradients of the layers before it.
-        self._weights, zeros = weights, weights == 0
+        self._weights = weights
+        zeros = weights == 0
         weights[zeros] = _small_values(int(zeros.sum()))
 
     def read(self, table: str, ids: Ids) -> Floats:
@@ -215,7 +221,8 @@ def _small_values(*shape: int) -> Floats:
 
 def _check(step: _Step, reference: _Step) -> None:
     """Raise `DeviceError` unless a step's loss and gradients are those of the reference."""
-    (loss, gradients), (expected_loss, expected) = step(), reference()
+    loss, gradients = step()
+    expected_loss, expected = reference()
     norm = float(np.linalg.norm([np.linalg.norm(one) for one in expected.values()]))
     errors = {"the loss": verify.relative_error(np.array(loss), np.array(expected_loss))}
     for name, one in expected.items():
@@ -232,7 +239,9 @@ def _kernel_checks(recipe: Recipe) -> list[str]:
 
     The codecs are left out, because `CodecRunner` checks each of them before its first use.
     """
-    train, names = recipe.train, ["affine", "fill"]  # these two add up microbatches
+    # these two add up microbatches
+    train = recipe.train
+    names = ["affine", "fill"]
     if train.clip_value is not None or train.clip_norm is not None:
         names += "clip_value", "clip_norm"
     if recipe.mode != "gradient":
@@ -253,7 +262,8 @@ def _run_trial(directory: str, digest: str, *device: str) -> dict[str, object]:
     """Check and time a device in this process. The arguments are those that `_cached_trial` passes."""
     info = probe.find_device(*device)
     document = json.loads(Path(directory, RECIPE_FILE).read_text(encoding="utf-8"))
-    recipe, store = parse_strict(Recipe, document), BlockStore(Cache(Path(directory)), digest)
+    recipe = parse_strict(Recipe, document)
+    store = BlockStore(Cache(Path(directory)), digest)
     dataset = _FirstRows("data", store.manifest.data_schema, store)
     memory = None if info.is_host else recipe.device.memory
     engine = open_engine(info.selector, memory, autotune=recipe.device.tune)

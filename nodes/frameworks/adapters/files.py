@@ -78,7 +78,8 @@ def copy_to_all_hosts(script: Script, path: Path) -> None:
     All workers must call this function at the same place. They get the main worker's file, or else that
     of the oldest worker that has one. If that worker fails meanwhile, they get none.
     """
-    label, token = f"the copying of {path.name}", os.urandom(8)
+    label = f"the copying of {path.name}"
+    token = os.urandom(8)
     with path.open("rb") if path.is_file() else io.BytesIO() as file:
         own = hashlib.file_digest(file, xxhash.xxh3_128).digest(), file.seek(0, os.SEEK_END)
         workers = script.exchange(label, (script.is_main, token, own)).values()
@@ -117,7 +118,8 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
         shutil.rmtree(left, ignore_errors=True)
     (work := target / f"{_PREFIX}{os.urandom(8).hex()}").mkdir()
     try:
-        new, old = work / "new", work / "old"
+        new = work / "new"
+        old = work / "old"
         new.mkdir()
         old.mkdir()
         for name in updated:

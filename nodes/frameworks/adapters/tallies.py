@@ -34,7 +34,8 @@ class Tallies:
     """
 
     def __init__(self, owners: Mapping[str, Any], counters: Collection[str]) -> None:
-        self._root, self._counters = {name: vars(one) for name, one in owners.items()}, counters
+        self._root = {name: vars(one) for name, one in owners.items()}
+        self._counters = counters
         self._before = {key: (value, mark) for key, _, value, mark in _walk(self._root, ())}
 
     def take_back(self) -> list[tuple[Key, bool, Any]]:

@@ -232,8 +232,10 @@ class Comparison:
     def _printed(self, actual: Observation) -> Iterator[Finding]:
         repeated = [repeat.printed() for repeat in self._repeats]
         mismatches = compare_lines(self.baseline.printed(), repeated, actual.printed(), self.noise)
-        had_fault, steps = bool(actual.select("fault")), actual.steps
-        lasting, passing = [], []
+        had_fault = bool(actual.select("fault"))
+        steps = actual.steps
+        lasting = []
+        passing = []
         for mismatch in mismatches:
             is_result = mismatch.expected.step == steps
             if mismatch.found is None:
@@ -294,7 +296,8 @@ class Comparison:
             if not repeated or found is None:
                 continue
             yield from self._parts(name, repeated, found)
-            lasting, passing = [], []
+            lasting = []
+            passing = []
             lines = [file.lines for file in repeated]
             for mismatch in compare_lines(expected.lines, lines, found.lines, self.noise):
                 if mismatch.found is None:  # a killed process loses the lines in its buffer

@@ -62,7 +62,8 @@ class Uncollated:
     """
 
     def __init__(self, collate: Callable[[Any], Any], examples: list[Any]) -> None:
-        self.collate, self.examples = collate, examples
+        self.collate = collate
+        self.examples = examples
 
 
 def split_batch(batch: Any, framework: Framework) -> StepExamples:
@@ -72,9 +73,11 @@ def split_batch(batch: Any, framework: Framework) -> StepExamples:
 
 class _Listed:
     def __init__(self, batch: Uncollated, framework: Framework) -> None:
-        self._batch, self._framework = batch, framework
+        self._batch = batch
+        self._framework = framework
         self._probe = summarize(batch.examples, framework)
-        self.count, self.checksum = len(batch.examples), self._probe.checksum or 0
+        self.count = len(batch.examples)
+        self.checksum = self._probe.checksum or 0
 
     def probe(self, seed: int) -> Probe:
         return self._probe
@@ -113,7 +116,8 @@ def copy_batch(batch: Any, framework: Framework) -> Any:
 
 class _Collated:
     def __init__(self, batch: Any, framework: Framework) -> None:
-        self._batch, self._framework = batch, framework
+        self._batch = batch
+        self._framework = framework
         self._probe = summarize(batch, framework)
         self.checksum = self._probe.checksum or 0
         self._lengths = dict(_lengths(batch, "batch"))

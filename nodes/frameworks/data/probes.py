@@ -53,7 +53,9 @@ def summarize(batch: Any, framework: Framework) -> Probe:
 
     For an object whose content cannot be read, only the type is hashed.
     """
-    digest, sums, count = xxhash.xxh3_64(), np.zeros((GROUPS, 2)), 0
+    digest = xxhash.xxh3_64()
+    sums = np.zeros((GROUPS, 2))
+    count = 0
     for leaf in _leaves(batch, framework):
         if isinstance(leaf, str):
             digest.update(copy_location.strip(leaf).encode(errors="replace"))

@@ -60,7 +60,9 @@ class BatchSource:
     """
 
     def __init__(self, data: Any, framework: Framework, generators: Generators) -> None:
-        self.data, self._framework, self._generators = data, framework, generators
+        self.data = data
+        self._framework = framework
+        self._generators = generators
         self.length = length_of(data)
         self.is_exhausted = False
         self._iterator: Iterator[StepExamples] | None = None
@@ -146,7 +148,8 @@ class BatchSource:
         return examples
 
     def _mark(self) -> _Mark:
-        framework, position = self._framework, None
+        framework = self._framework
+        position = None
         private = encode([_private(*one, framework) for one in _owners(self.data)], framework)
         if self._stateful is not None:
             with contextlib.suppress(UserError):  # skipping needs no state

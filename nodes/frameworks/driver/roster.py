@@ -119,7 +119,8 @@ class Roster:
         preferred_to: Callable[[str], Collection[str]] = lambda _: (),
     ) -> None:
         self._preferred_to = preferred_to
-        self._run, self._launched = run, launched
+        self._run = run
+        self._launched = launched
         self.workers: dict[str, ScriptWorker] = {}
         self.description: Description | None = None
         self.messages: list[Line] = []
@@ -155,7 +156,8 @@ class Roster:
             promoted = report.speaks and not worker.report.speaks
             if worker.worked or SETUP < worker.report.step < report.step:
                 self._kept_out.pop(report.name, None)
-            worker.report, worker.seen_at = report, now
+            worker.report = report
+            worker.seen_at = now
             self._record_lines(worker, promoted=promoted)
             if description is not None and worker.accepted_at is None:
                 self._record_description(worker, description, now)
@@ -164,7 +166,8 @@ class Roster:
             elif report.end is not None and report.rejection is not None:
                 self._record_rejection(worker, report.end, now)
             elif report.end is not None and worker.dismissal is None:
-                worker.dismissal, worker.final = report.end, not report.end.exit_code
+                worker.dismissal = report.end
+                worker.final = not report.end.exit_code
                 if report.end.exit_code:
                     self._record_failure(worker, report.end, now)
         end = worker.dismissal or self._dismissal
@@ -221,7 +224,8 @@ class Roster:
 
     def _record_lines(self, worker: ScriptWorker, *, promoted: bool) -> None:
         """Queue a worker's new lines for the user, or keep them in case it fails or takes over."""
-        report, speaker = worker.report, self._speaker
+        report = worker.report
+        speaker = self._speaker
         vacant = (speaker is None or speaker.gone) and self._position[0] == SETUP
         is_silent = speaker is None or speaker.gone or not speaker.report.speaks
         if (
@@ -263,7 +267,8 @@ class Roster:
         known = self.description = self.description or new
         differences = new.identity.differences(known.identity)
         for key in ("framework", "parameters", "microbatches", "rows"):
-            own, expected = getattr(new, key), getattr(known, key)
+            own = getattr(new, key)
+            expected = getattr(known, key)
             if own != expected:
                 differences.append(f"it has {key} = {own}, and the run has {expected}")
         if differences:
@@ -282,10 +287,12 @@ class Roster:
                     f"warning: {worker.report.name} has {package} {version}, and the run has "
                     f"{expected}: install the same version if their results must be identical"
                 )
-        worker.accepted_at, worker.accepted_step = now, self._steps or 0
+        worker.accepted_at = now
+        worker.accepted_step = self._steps or 0
 
     def _turn_away(self, worker: ScriptWorker, end: ScriptEnd) -> None:
-        worker.dismissal, worker.final = end, True
+        worker.dismissal = end
+        worker.final = True
         if worker.report.name in self._launched:
             self.last_failure = error_class(end.exit_code, end.cause)(
                 f"{worker.report.name}: {end.error}"
@@ -350,8 +357,10 @@ class Roster:
                 self._name_in_result(worker.report.name, end.error)
 
     def _record_failure(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        name, mistake = worker.report.name, end.exit_code == UserError.exit_code
-        own, accepted = name in self._launched, worker.accepted_at is not None
+        name = worker.report.name
+        mistake = end.exit_code == UserError.exit_code
+        own = name in self._launched
+        accepted = worker.accepted_at is not None
         if self.error is not None or self._dismissal is not None:
             worker.final = True
             return
@@ -369,7 +378,8 @@ class Roster:
         if not own:
             self._say(f"{name} has left the run: {end.error}")
         elif is_fatal:
-            worker.final, self.error = True, error
+            worker.final = True
+            self.error = error
         else:
             if worker.worked and now - (worker.accepted_at or 0.0) >= HEALTHY_AFTER:
                 self._failures[name] = 0
@@ -388,7 +398,8 @@ class Roster:
         That is the case if the script has failed in the same place and step before, and either no other
         worker is left, or both failures were in a main worker, which runs code that the others skip.
         """
-        report, place = worker.report, _place_of(end)
+        report = worker.report
+        place = _place_of(end)
         if end.traceback and all(place != one[0] for one in self._exceptions):
             self._say(f"{report.name}: {end.traceback.rstrip()}")
         earlier = [main for *where, main in self._exceptions if where == [place, report.step]]
@@ -448,7 +459,9 @@ class Roster:
             return None
         if worker is None:
             return "crashed"
-        worked, worker.worked = worker.worked, False  # its replacement may die before it reports
+        # its replacement may die before it reports
+        worked = worker.worked
+        worker.worked = False
         return "healthy" if worked else "crashed"
 
     def live(self, now: float, within: float = RECENT) -> list[ScriptWorker]:

@@ -198,7 +198,9 @@ class ScriptSession(Session[ScriptPlan]):
         return DriverProject(config, self._script, self.directory, resumed)
 
     async def _train(self, stream: EventStream, page: RunPage) -> None:
-        config, result, launch = self._config, self.result, self._launched
+        config = self._config
+        result = self.result
+        launch = self._launched
         assert launch is not None
         states = StateService(self.directory)
         settings = config.model_dump_json()
@@ -315,7 +317,9 @@ class ScriptSession(Session[ScriptPlan]):
 
     def _make_plan(self, description: Description, peer: Peer) -> ScriptPlan:
         """Plan the run of the script that the workers have described, and print a summary."""
-        config, checkpoint, run = self._config, self._checkpoint, self.result.run
+        config = self._config
+        checkpoint = self._checkpoint
+        run = self.result.run
         resumed = checkpoint.spec_as(ScriptRunSpec) if checkpoint is not None else None
         code = self._project.snapshot.manifest.code_hash() if self._project is not None else None
         if resumed is not None and resumed.recipe.get("code_hash") != code:
@@ -366,7 +370,8 @@ class ScriptSession(Session[ScriptPlan]):
         """Return the text that tells the user where and how to start another worker."""
         if self._daemons is not None:
             return f"with: paramserver runs add-host {self.result.run} HOST"
-        cluster, options = self._config.cluster, ["--run", self.result.run]
+        cluster = self._config.cluster
+        options = ["--run", self.result.run]
         shared = self._joined or cluster.secret_file is not None or cluster.insecure
         if shared:
             options += join_options(cluster, self._join if self._joined else peer.address)

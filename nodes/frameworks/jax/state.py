@@ -16,7 +16,8 @@ import jax.numpy as jnp
 from nodes.frameworks.state import Framework, Layout, Variables
 from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 
-_ARRAY, _WEAK = "jax", "jax, weakly typed"
+_ARRAY = "jax"
+_WEAK = "jax, weakly typed"
 """The `Layout.device` of an array. That of a random key is the name of its algorithm."""
 
 
@@ -125,7 +126,8 @@ class _Jax(Framework):
         if not isinstance(tensor, jax.Array):
             return super().layout(tensor)
         device = _WEAK if getattr(tensor, "weak_type", False) else _ARRAY
-        device, data = str(jax.random.key_impl(tensor)) if is_key(tensor) else device, _data(tensor)
+        device = str(jax.random.key_impl(tensor)) if is_key(tensor) else device
+        data = _data(tensor)
         return Layout(data.dtype.name, list(data.shape), device, data.nbytes)
 
     def address(self, tensor: Any) -> Hashable:

@@ -117,7 +117,8 @@ class Changes:
 
         ``nnx.jit`` replaces the arrays that it has not changed too, so their values are compared.
         """
-        leaves, arrays = self._find(), {}
+        leaves = self._find()
+        arrays = {}
         changed = dict.fromkeys(sorted(leaves.keys() ^ self._leaves.keys()))
         for name, old in self.before.items():
             if (new := value_of(leaves.get(name))) is old or is_kind(leaves.get(name), *ignored):
@@ -156,7 +157,9 @@ class Changes:
     def apply(self, changes: Sequence[dict[str, Any]], examples: Sequence[int]) -> None:
         """Update the variables from the results of `take` for all microbatches, in order."""
         for name in dict.fromkeys(name for changed in changes for name in changed):
-            variable, old, role = self._leaves[name], self.before[name], name.rpartition(".")[2]
+            variable = self._leaves[name]
+            old = self.before[name]
+            role = name.rpartition(".")[2]
             values = [changed.get(name, old) for changed in changes]
             is_metric = is_kind(variable, "MetricState")
             is_counter = (

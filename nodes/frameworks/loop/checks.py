@@ -29,7 +29,8 @@ from paramserver.errors import UserError
 
 log = logging.getLogger(__name__)
 
-SMALL_MODEL, EARLY_VISITS = 100_000, 16
+SMALL_MODEL = 100_000
+EARLY_VISITS = 16
 """Up to so many parameters and executions of a loop, a check that is due does not ask the budget."""
 MAX_LOSSES = 4
 """A loop that a step executes more often than this is taken to repeat its losses."""
@@ -159,7 +160,9 @@ class LoopChecks:
         yield from body.measure(pieces[-1]._replace(seed=seed + 1))
         part = pieces[0]._replace(seed=seed)
         loaded = body.load(part)
-        repeats, attributes, variables = [], [], []
+        repeats = []
+        attributes = []
+        variables = []
         for _ in range(2):
             repeats.append((yield from body.measure(part, loaded=loaded)))
             attributes.append(

@@ -55,7 +55,9 @@ class MainWorker:
     """
 
     def __init__(self, group: Group, workers: Workers, state: ScriptState) -> None:
-        self._group, self._workers, self._state = group, workers, state
+        self._group = group
+        self._workers = workers
+        self._state = state
         self.is_repeating = False
         self.in_setup = True
         self.private: set[str] = set()
@@ -207,7 +209,8 @@ class MainWorker:
         Only a worker that has not skipped that code may call ``produce``. If no such worker is left,
         the run returns to its last checkpoint, and so repeats that code.
         """
-        workers, is_informed = self._workers, not self._has_skipped
+        workers = self._workers
+        is_informed = not self._has_skipped
         data = workers.send(label, produce() if self.is_main and is_informed else None)
         if data is None:
             data = workers.from_oldest(label, produce if is_informed else None)
@@ -225,7 +228,8 @@ class MainWorker:
         weights since the last loop, or drawn random numbers, as every pass over a ``DataLoader``
         does.
         """
-        state, label = self._state, "a further prepare()"
+        state = self._state
+        label = "a further prepare()"
         own = {} if self._workers.is_alone else state.checksums()
         decision = self.decide(label, lambda: encode((phase.save(), own), state.framework))
         saved, checksums = decode(decision, state.framework)
@@ -239,7 +243,9 @@ class MainWorker:
 
         If ``owners`` is given, only the attributes of those plain objects are shared.
         """
-        workers, state, label = self._workers, self._state, "the sharing of run.state"
+        workers = self._workers
+        state = self._state
+        label = "the sharing of run.state"
         if workers.is_alone:
             return
         own = {k: v for k, v in state.variable_checksums(owners).items() if k not in self.private}

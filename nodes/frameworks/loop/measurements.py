@@ -35,7 +35,8 @@ NOISE_FACTOR = 4.0
 """A difference counts only if it is this many times that between two repeats."""
 MIN_NORM = 1e-3
 """Differences are relative to at least this norm. A gradient near zero consists of rounding errors."""
-SAMPLES, MIN_DISTINCT = 256, 8
+SAMPLES = 256
+MIN_DISTINCT = 8
 """So many elements of an array tell its precision, if enough of them are distinct."""
 
 

@@ -51,7 +51,9 @@ class OuterOptimizer:
     """SGD with Nesterov momentum on the workers' mean change. It is saved with the script's objects."""
 
     def __init__(self, settings: Optimizer) -> None:
-        self._settings, self.rounds, self._velocities = settings, 0, dict[str, Floats]()
+        self._settings = settings
+        self.rounds = 0
+        self._velocities = dict[str, Floats]()
 
     def update(self, name: str, change: Floats) -> Floats:
         """Advance a parameter's momentum, and return the amount to subtract from the parameter.
@@ -71,7 +73,8 @@ class OuterOptimizer:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from the result of `state_dict`."""
-        self.rounds, self._velocities = state["rounds"], state["velocities"]
+        self.rounds = state["rounds"]
+        self._velocities = state["velocities"]
 
 
 class _Note(NamedTuple):
@@ -116,7 +119,8 @@ class LocalRounds:
         self._first = self._path = self._examples = self._due = 0
         self._sums: dict[str, _Sums] = {}
         self._probe: Any = None
-        self._is_spare, self._began = False, 0.0
+        self._is_spare = False
+        self._began = 0.0
 
     @property
     def is_due(self) -> bool:
@@ -141,7 +145,8 @@ class LocalRounds:
             self._path = 0
             self._examples = 0
             self._due = 0
-            self._sums, self._probe = {}, None
+            self._sums = {}
+            self._probe = None
         elif self._context.step == 1:  # some copies move away from the weights later
             self._refuse_copies(self._context.backend.tensors())
 
@@ -185,7 +190,8 @@ class LocalRounds:
         A worker without a share repeats another's microbatch, because its optimizer needs a gradient.
         """
         own = self._script.group.share(parts)
-        self._is_spare, self._began = not own, time.monotonic()
+        self._is_spare = not own
+        self._began = time.monotonic()
         merged = self._script.group.merged
         return own or [
             merged.index(min(merged)) if len(merged) == parts else self._context.step % parts
@@ -193,7 +199,8 @@ class LocalRounds:
 
     def pop_work(self) -> tuple[int, float]:
         """Return the examples and seconds of this worker's microbatches since the last call."""
-        work, self._work = self._work, (0, 0.0)
+        work = self._work
+        self._work = (0, 0.0)
         return work
 
     def end_microbatches(
@@ -377,13 +384,15 @@ class LocalRounds:
 
     def _add(self, changes: Sequence[Floats], data: bytes) -> Total:
         """Add up the workers' changes. Each sends its own with its first part, and then zeros."""
-        group, sizes = self._script.group, [change.size for change in changes]
+        group = self._script.group
+        sizes = [change.size for change in changes]
         collective = group.begin("the sum of a round", group.microbatches, sizes, stream="rounds")
         while not isinstance(work := collective.next(), Total):
             for index, change in enumerate(changes):
                 collective.send(index, change)
             collective.finish([data] + [b""] * (len(work) - 1), 0)
-            changes, data = (), b""
+            changes = ()
+            data = b""
         return work
 
     def _apply(
@@ -397,7 +406,8 @@ class LocalRounds:
         """Set the named tensors to the round's result. ``parts`` are workers' weights and buffers."""
         weights = sum(weight for weight, _ in parts) or 1.0
         for name in names:
-            (tensor, role), old = tensors[name], start[name]
+            tensor, role = tensors[name]
+            old = start[name]
             if role == "buffer":
                 terms = [w / weights * own.get(name, old).astype(float) for w, own in parts if w]
                 new = sum(terms) if terms else old

@@ -60,7 +60,8 @@ class Iterations(Generic[T]):
     """The iterable of ``run.epochs`` or ``run.steps``, with a length for progress bars if known."""
 
     def __init__(self, start: Callable[[], Iterator[T]], length: Callable[[], int]) -> None:
-        self._start, self._length = start, length
+        self._start = start
+        self._length = length
 
     def __iter__(self) -> Iterator[T]:
         return self._start()
@@ -282,7 +283,8 @@ class Run:
         """
         self._context.require_whole_step("run.evaluate()")
         self._end_round()
-        script, outputs = self._script, list[T]()
+        script = self._script
+        outputs = list[T]()
         if not self._rounds:  # a score must not mix two models
             script.compare(always=len(script.loops) == 1)
         limit = EVALUATED_PER_MICROBATCH * script.group.microbatches
@@ -332,7 +334,8 @@ class Run:
                 self._enter(loop, "epoch_start")
                 script.mark((*loop.position, loop.index), opens_epoch=True)
                 script.seed(script.iteration)
-                self.epoch, self._epochs_left = values[loop.index], len(values) - loop.index
+                self.epoch = values[loop.index]
+                self._epochs_left = len(values) - loop.index
                 try:
                     yield self.epoch
                 finally:
@@ -350,7 +353,8 @@ class Run:
     def _steps(
         self, data: Iterable[Any], accumulate: int, start: int, until: Callable[[], bool]
     ) -> Iterator[Any]:
-        script, first = self._script, 0
+        script = self._script
+        first = 0
         self._context.require_whole_step("run.steps()")
         self._context.splitter.accumulate = accumulate
         self._end_round()
@@ -411,7 +415,9 @@ class Run:
     def _take_steps(
         self, loop: Loop, source: BatchSource, until: Callable[[], bool]
     ) -> Iterator[Any]:
-        script, progress, started = self._script, self._script.progress, time.monotonic()
+        script = self._script
+        progress = self._script.progress
+        started = time.monotonic()
         total_steps = source.length
         if source.length:
             left = source.length * self._epochs_left - loop.index

@@ -114,8 +114,10 @@ class Script:
     """
 
     def __init__(self, framework: Framework) -> None:
-        self.framework, self.generators = framework, Generators(framework)
-        self.state, self.progress = ScriptState(framework), Counters()
+        self.framework = framework
+        self.generators = Generators(framework)
+        self.state = ScriptState(framework)
+        self.progress = Counters()
         self._group: Group = (group := current_group()) or LocalGroup()
         self._is_saved = group is not None
         self._needs_checkpoint = False
@@ -137,7 +139,8 @@ class Script:
         self._snapshot: Snapshot | None = None
         self._place: Place = "prepare"
         self.saved: SavedBoundary
-        self.budget, self.kind = Budget(), ""
+        self.budget = Budget()
+        self.kind = ""
         self.drift = Drift(
             self.state, self.workers, self.budget, only_warns="drift" in self.warn_only
         )
@@ -194,7 +197,8 @@ class Script:
             self.rehearsal.begin_phase(self.state)
         del self.loops[1:]
         if is_first := self._position is None:
-            self._position, self.kind = (), description.kind
+            self._position = ()
+            self.kind = description.kind
             fixed = description.microbatches or (self.settings and self.settings.train.microbatches)
             self.drift.promises_identity = bool(fixed) and not self.takes_local_steps
             self._group.at_exit(self._save)
@@ -345,7 +349,8 @@ class Script:
                 self._end_loop(loop)
 
     def _end_loop(self, loop: Loop) -> None:
-        marks, end = self.progress.marks, (*loop.position, END)
+        marks = self.progress.marks
+        end = (*loop.position, END)
         if self._snapshot is not None:
             if end == self.target:  # the run is resumed although its script had ended
                 self.boundary(end)
@@ -404,7 +409,8 @@ class Script:
         follows sees the same values as in the other workers. A variable that was too large to record
         is loaded from the saved state.
         """
-        marks, phase = self.progress.marks, self.progress.phases[self._phase_position]
+        marks = self.progress.marks
+        phase = self.progress.phases[self._phase_position]
         if self._snapshot is not None:
             phase.marked_step = None
             if position in marks:
@@ -458,7 +464,8 @@ class Script:
         If ``with_files`` is set, a broadcast outside a step also does what `share_files` does.
         """
         with_files &= self.loops[-1].source is None
-        position, marks = self._next_broadcast(), self.progress.marks
+        position = self._next_broadcast()
+        marks = self.progress.marks
         if self.loops[-1].source is None:  # a `break` may follow, and skip the end of the epoch
             self.share_state()
             self.mark((*position, 0))
@@ -597,7 +604,8 @@ class Script:
             self.mark((self.target[0], END))
         for phase in self.progress.phases.values():
             phase.marked_step = None
-        self._snapshot, self.saved_source = None, saved["source"]
+        self._snapshot = None
+        self.saved_source = saved["source"]
         self.skipped_steps = self.progress.steps
         self.main.is_repeating = False
         # The code that opens a worker's first epoch is set-up, as it is for the run's first workers.
@@ -620,7 +628,8 @@ class Script:
         This stands in for the admission check, which needs an older worker. Call it after restoring
         the position in the data, because that also restores a loader's generator.
         """
-        saved, self._saved_suspects = self._saved_suspects, {}
+        saved = self._saved_suspects
+        self._saved_suspects = {}
         if saved and (advice := suspects.advice(saved, suspects.fingerprints(self.state))):
             log.warning(f"the script may not continue as it would have without the resume{advice}")
 

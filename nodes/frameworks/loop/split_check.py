@@ -272,7 +272,8 @@ class SplitCheck:
             cut = [rows.load(Part(h.start - whole.start, h.stop - whole.start, 0)) for h in halves]
         except UserError:
             return None
-        found, usual = list(_shapes(cut)), list(_shapes(self._loaded[1:]))
+        found = list(_shapes(cut))
+        usual = list(_shapes(self._loaded[1:]))
         # More padding than usual is harmless, unless a vector of lengths would contradict it.
         has_same_rows = [shape[:1] for shape in found] == [shape[:1] for shape in usual]
         is_only_padded = has_same_rows and all(len(shape) > 1 for shape in found)

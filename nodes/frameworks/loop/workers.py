@@ -50,7 +50,8 @@ class Workers:
     """
 
     def __init__(self, group: Group, framework: Framework) -> None:
-        self.group, self._framework = group, framework
+        self.group = group
+        self._framework = framework
         self.joined_at = 0
 
     @property

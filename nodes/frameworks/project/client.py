@@ -103,7 +103,8 @@ class ProjectClient:
             body = await asyncio.to_thread(b"".join, (store.read(blob.digest) for blob in batch))
             await self._request(PutBatch(message.term, batch), body)
 
-        sizes, text = blob_sizes(changes.files.values()), changes.encode()
+        sizes = blob_sizes(changes.files.values())
+        text = changes.encode()
         while (reply := await self._request(message, text)).pending or reply.missing:
             await transfer_in_batches({digest: sizes[digest] for digest in reply.missing}, put)
 

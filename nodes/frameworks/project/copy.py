@@ -48,7 +48,8 @@ def complete_snapshot(
     snapshot: ProjectSnapshot, cache: Cache, download: Download, show: Callable[[str], None]
 ) -> int:
     """Download the blobs of a snapshot that this host lacks, and return their size in bytes."""
-    manifest, store = snapshot.manifest, snapshot.store
+    manifest = snapshot.manifest
+    store = snapshot.store
     if missing := store.missing(blob_sizes(manifest.files.values())):
         key = content_hash(os.fsencode(f"received project {manifest.root}"))
         if (previous := cache.recall(key)) is not None:
@@ -118,7 +119,8 @@ class WorkingCopy:
             TryAgain: That worker has made no progress for ``patience`` seconds.
             OSError: The disk is full.
         """
-        manifest, marker = snapshot.manifest, self.folder / NESTED_SIZE_FILE
+        manifest = snapshot.manifest
+        marker = self.folder / NESTED_SIZE_FILE
 
         def report(text: str) -> None:
             self.note_progress()
@@ -215,7 +217,8 @@ class WorkingCopy:
 
     def scan(self, on_directory: Callable[[str], None] = lambda _: None) -> dict[str, Stamp]:
         """Return the stamp of each regular file, by the driver's path. No link is followed."""
-        stamps, directories = {}, [self._root]
+        stamps = {}
+        directories = [self._root]
         while directories:
             entries = []
             with contextlib.suppress(FileNotFoundError, NotADirectoryError):

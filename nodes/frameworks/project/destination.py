@@ -26,7 +26,9 @@ from paramserver.checkpoint import MODEL_FILE
 from paramserver.errors import BadMessage, StorageFailed
 from paramserver.training import EVENTS_FILE, RESULT_FILE, link
 
-DIVERTED, REPLACED, RETURNED_FILE = "diverted", "replaced", "returned.json"
+DIVERTED = "diverted"
+REPLACED = "replaced"
+RETURNED_FILE = "returned.json"
 _RUN_FILES = {
     "checkpoints",
     MODEL_FILE,

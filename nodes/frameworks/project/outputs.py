@@ -69,8 +69,10 @@ class Outputs:
     """
 
     def __init__(self, copy: WorkingCopy, client: ProjectClient, baseline: Baseline) -> None:
-        self._copy, self._client = copy, client
-        self._term, self._stamps = baseline.term, dict(baseline.stamps)
+        self._copy = copy
+        self._client = client
+        self._term = baseline.term
+        self._stamps = dict(baseline.stamps)
         self._store = BlobStore(copy.outputs_folder(self._term), copy.note_progress)
         with copy.cache.writing():
             self._store.directory.mkdir(exist_ok=True)

@@ -79,8 +79,10 @@ class ProjectService:
         attempt: Callable[[], int | None],
         timeout: float,
     ) -> None:
-        self._snapshot, self._destination = snapshot, destination
-        self._attempt, self._timeout = attempt, timeout
+        self._snapshot = snapshot
+        self._destination = destination
+        self._attempt = attempt
+        self._timeout = timeout
         self._store = BlobStore(folder)
         self._term: Term | None = None
         self._stage: Stage = "running"
@@ -161,8 +163,11 @@ class ProjectService:
                     f"{term.worker} continues with the files that were returned so far: what "
                     f"{self._term.worker} had open, or wrote in its last seconds, is lost"
                 )
-            self._term, self._stage, self._sequence = term, "running", 0
-            self._awaited, self.has_ended = [], False
+            self._term = term
+            self._stage = "running"
+            self._sequence = 0
+            self._awaited = []
+            self.has_ended = False
             self._note_host(term.worker, request.message.host)
         self._check(term)
         changes = FileChanges.model_construct(
@@ -251,8 +256,10 @@ class ProjectService:
             with self._storage():
                 missing = await asyncio.to_thread(self._write, changes)
         if not missing:
-            self._stage, self._sequence = message.stage, message.sequence
-            self._awaited, self._problem = changes.unfinished, None
+            self._stage = message.stage
+            self._sequence = message.sequence
+            self._awaited = changes.unfinished
+            self._problem = None
             self.has_ended |= message.stage == "ended"
         return FileReceipt(missing)
 
@@ -284,14 +291,17 @@ class ProjectService:
         """
         if self._term is None or self._term.attempt == SETUP_ATTEMPT:
             return None
-        loop, worker = asyncio.get_running_loop(), self._term.worker
+        loop = asyncio.get_running_loop()
+        worker = self._term.worker
         heard_at = noted_at = loop.time()
-        clock, progress = PauseAwareClock(heard_at, self._timeout), self._progress
+        clock = PauseAwareClock(heard_at, self._timeout)
+        progress = self._progress
         reason = "a process was still writing, or a file is unreadable"
         while self._stage != "exited":
             now = clock.read(loop.time())
             if self._is_applying or progress != self._progress:
-                heard_at, progress = now, self._progress
+                heard_at = now
+                progress = self._progress
             elif not is_running(worker) or now - heard_at > patience:
                 reason = f"it was silent for {patience:g} s" if is_running(worker) else "it is gone"
                 break

@@ -53,7 +53,9 @@ class ByteProgress:
     """A callback that counts processed bytes, and periodically passes a progress line to ``show``."""
 
     def __init__(self, activity: str, total: int, show: Callable[[str], object]) -> None:
-        self._activity, self._total, self._show = activity, total, show
+        self._activity = activity
+        self._total = total
+        self._show = show
         self._done = 0
         self._shown_at = time.monotonic()
 
@@ -115,7 +117,8 @@ def take_snapshot(
         UserError: The project is too large or is being written, or an included path is missing.
         NotReady: The cache is not writable.
     """
-    cache, command = Cache.default(), ScriptCommand.parse(script)
+    cache = Cache.default()
+    command = ScriptCommand.parse(script)
     file = command.require_file().resolve()
     named = [_normalize(path) for path in config.project.include]
     for path in named:
@@ -128,7 +131,8 @@ def take_snapshot(
     selection = FileSelection(
         excluded, _credentials(config), ".py" if config.works_in_place else ""
     )
-    root, code = os.getcwd(), _code_directory(command, file)
+    root = os.getcwd()
+    code = _code_directory(command, file)
     libraries = _libraries(config, file)
     try:
         root = str(find_root(Path(root)))
@@ -145,7 +149,8 @@ def take_snapshot(
         echo(f"do not edit the script's modules during this run, as they have no snapshot: {error}")
         selection.files.clear()
     if config.works_in_place:
-        named, returned = [], ()
+        named = []
+        returned = ()
     if code is not None:
         named.append(str(file))
     for path in (*named, *returned):
@@ -201,7 +206,8 @@ def _libraries(config: ScriptConfig, script: Path) -> dict[str, str]:
 
 def _normalize(path: str | Path) -> str:
     """Return an absolute path as the snapshot spells it, also if it starts with a linked ``$PWD``."""
-    absolute, directory = Path(os.path.abspath(path)), os.getcwd()
+    absolute = Path(os.path.abspath(path))
+    directory = os.getcwd()
     for parent in (absolute, *absolute.parents):
         if is_within(directory, real := os.path.realpath(parent)):
             return str(real / absolute.relative_to(parent))
@@ -225,7 +231,8 @@ def _editable_directories(files: Collection[str]) -> Iterator[str]:
 
 
 def _credentials(config: ScriptConfig) -> set[str]:
-    cluster, zookeeper = config.cluster, config.cluster.zookeeper
+    cluster = config.cluster
+    zookeeper = config.cluster.zookeeper
     files = [cluster.secret_file, cluster.tls.key_file, config.status.token_file]
     files += [zookeeper.auth_file, zookeeper.key_file, *config.launch.env_files]
     return {os.path.realpath(file) for file in files if file is not None}
@@ -262,7 +269,8 @@ def _store_files(
     selection: FileSelection, named: Collection[str], cache: Cache, key: str, directory: Path
 ) -> dict[str, FileVersion]:
     """Put the blobs of the selected files into ``directory``, and omit unnamed private keys."""
-    store, files = BlobStore(directory), dict[str, FileVersion]()
+    store = BlobStore(directory)
+    files = dict[str, FileVersion]()
     if (previous := cache.recall(key)) is not None:
         earlier = BlobStore(cache.path(previous[0]))
         with contextlib.suppress(BadMessage):

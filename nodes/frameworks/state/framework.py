@@ -318,7 +318,8 @@ class Generators:
     @contextlib.contextmanager
     def seeded(self, seed: int | Seeds, own: Sequence[Any] = ()) -> Iterator[None]:
         """Seed the global and the script's ``own`` generators for a block, and then restore them."""
-        before, states = self.get(), [self._framework.capture(one) for one in own]
+        before = self.get()
+        states = [self._framework.capture(one) for one in own]
         self.seed(seed, own)
         try:
             yield

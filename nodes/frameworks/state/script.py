@@ -64,7 +64,8 @@ class Snapshot:
     """
 
     def __init__(self, path: Path, framework: Framework) -> None:
-        self._framework, self.file = framework, TensorFile(path)
+        self._framework = framework
+        self.file = TensorFile(path)
         tag = self.file.metadata.get("format", "")
         if not tag.startswith(FORMAT.name):
             raise BadCheckpoint(f"{path} is not a script's state")
@@ -100,7 +101,8 @@ class ScriptState:
     """
 
     def __init__(self, framework: Framework) -> None:
-        self.framework, self.variables = framework, Variables(framework)
+        self.framework = framework
+        self.variables = Variables(framework)
         self._objects: dict[int, tuple[str, Callable[[], Any]]] = {}
         self._registrations = 0
         self._placement = Placement(framework)
@@ -119,7 +121,8 @@ class ScriptState:
         """
         plain = [self._attributes_of(one) for one in objects if self._is_plain(one)]
         objects = [one for one in objects if not self._is_plain(one)]
-        problems, is_first = [], not self._registrations
+        problems = []
+        is_first = not self._registrations
         for value in objects:
             label = self.framework.label(value)
             try:
@@ -307,7 +310,8 @@ class ScriptState:
             UserError: At the boundary, this worker's objects do not match the snapshot's.
         """
 
-        tree, living = snapshot.tree, self._living()
+        tree = snapshot.tree
+        living = self._living()
         unpacker = self._unpacker(snapshot, final=final)
         unpacker.is_final = final
         saved = {key: label for key, label, latest, _ in tree["objects"] if latest}
@@ -442,7 +446,8 @@ class ScriptState:
             only: The names of the tensors to include, as in `checksums`, or None for all but the
                 original frozen ones. The other workers keep their own values of the rest.
         """
-        framework, wanted = self.framework, None
+        framework = self.framework
+        wanted = None
         if only is not None:
             leaves = map(self.leaves().get, only)
             wanted = {framework.address(one) for one in leaves if framework.is_tensor(one)}
@@ -522,7 +527,8 @@ class ScriptState:
             if not hasattr(value, "param_groups"):
                 with contextlib.suppress(OverflowError):
                     sizes[name] = self._tensor_sizes(value, name, MAX_ELEMENTS)
-        chosen, tensors = set(), dict[Hashable, int]()
+        chosen = set()
+        tensors = dict[Hashable, int]()
         for name in sorted(sizes, key=lambda name: sum(sizes[name].values())):
             if sum((tensors | sizes[name]).values()) <= max_bytes:
                 tensors |= sizes[name]
@@ -544,7 +550,8 @@ class ScriptState:
                 return self.frozen.fetch(index[0], into, name, final=False)
             return None if index is None else np.frombuffer(bytearray(tensors[index]), np.uint8)
 
-        objects, names = self.named_objects(), {name for name, _, _ in entries}
+        objects = self.named_objects()
+        names = {name for name, _, _ in entries}
         # Here a variable may still be another name for a model's tensor, as after `state_dict()`.
         protected = self.tensor_addresses() if names.isdisjoint(objects) else ()
         unpacker = Unpacker(
@@ -573,7 +580,8 @@ class ScriptState:
         return self._tensor_sizes(self.registered(), "prepare()")
 
     def _tensor_sizes(self, value: Any, name: str, limit: int = sys.maxsize) -> dict[Hashable, int]:
-        framework, tensors = self.framework, list[Any]()
+        framework = self.framework
+        tensors = list[Any]()
         Packer(framework, lambda one, _: tensors.append(one), limit=limit).pack(value, name)
         return {framework.address(tensor): framework.layout(tensor).size for tensor in tensors}
 
@@ -586,7 +594,8 @@ class ScriptState:
 
     def leaves(self) -> dict[str, Any]:
         """Return the tensors and scalars that `checksums` hashes, by name."""
-        framework, found = self.framework, {}
+        framework = self.framework
+        found = {}
         seen: set[Hashable] = set()
         for label, root in self.named_objects().items():
             for name, value in Packer(framework, lambda *_: None).leaves(root, label):

@@ -129,7 +129,9 @@ class Packer:
     ) -> None:
         self._left = limit
         self._devices = devices
-        self._framework, self._store, self._identities = framework, store, identities
+        self._framework = framework
+        self._store = store
+        self._identities = identities
         self._seen: dict[Hashable, tuple[int, object]] = {}  # keeps each address from being reused
 
     def pack(self, tree: Any, name: str) -> Any:
@@ -156,7 +158,8 @@ class Packer:
             return value
         key: Hashable = id(value)
         if self._framework.is_plain_tensor(value):
-            key, kind = self._framework.address(value), "tensor"
+            key = self._framework.address(value)
+            kind = "tensor"
             layout = self._framework.layout(value)
             if not self._devices and layout.device in (ACCELERATOR, HOST):
                 layout = layout._replace(device=CPU)
@@ -193,9 +196,12 @@ class Packer:
             return "sequence", detail, [(f".{i}", part) for i, part in enumerate(items)]
         if isinstance(value, dict | collections.UserDict):
             factory = value.default_factory if type(value) is collections.defaultdict else None
-            kind, entries = "mapping", dict(value)
+            kind = "mapping"
+            entries = dict(value)
         elif _is_record(cls):
-            kind, factory, entries = "record", None, _attributes(value)
+            kind = "record"
+            factory = None
+            entries = _attributes(value)
         else:
             raise UserError(f"{name} is a {cls.__name__}, which has no state_dict()")
         detail = [
@@ -246,7 +252,9 @@ class Unpacker:
         place: Callable[[Layout, str, Any], Layout] = lambda layout, *_: layout,
     ) -> None:
         self._place = place
-        self._framework, self._fetch, self._templates = framework, fetch, templates
+        self._framework = framework
+        self._fetch = fetch
+        self._templates = templates
         self._done: dict[int, Any] = {}
         self._taken = set(protected)
         self._overwrite = self.is_final = True
@@ -274,10 +282,8 @@ class Unpacker:
             return self._framework.alias(done, self._place(Layout(*detail), name, done))
         if self._key(into) in self._taken:
             into = None
-        outer, self._overwrite = (
-            self._overwrite,
-            self._overwrite if overwrite is None else overwrite,
-        )
+        outer = self._overwrite
+        self._overwrite = self._overwrite if overwrite is None else overwrite
         if not self._overwrite and (
             kind == "tensor" or (kind == "object" and detail[0] == "tensor")
         ):

@@ -91,7 +91,8 @@ class RowModule(torch.nn.Module):
             self.spec = RowsSpec(dim=embedding_dim, optimizer=optimizer, **options)
         except ValidationError as error:
             raise UserError(f"{name}: {format_spec_error(error, RowsSpec)}") from None
-        self.embedding_dim, self.padding_idx = embedding_dim, padding_idx
+        self.embedding_dim = embedding_dim
+        self.padding_idx = padding_idx
         self.anchor = torch.nn.Parameter(torch.zeros(0, device=device, dtype=dtype))
         self.source: RowSource = StoredRows.empty(embedding_dim)
         self._missed_rows = False
@@ -113,7 +114,8 @@ class RowModule(torch.nn.Module):
         if fixed := options.keys() & {"optimizer", *ROW_OPTIONS}:
             raise UserError(f"{min(fixed)} is a setting of the table: pass it when creating that")
         module = cls(table.dim, optimizer=table.spec.optimizer, **options)
-        module.spec, module.source = table.spec, TableRows(table)
+        module.spec = table.spec
+        module.source = TableRows(table)
         return module
 
     def rows(self) -> tuple[torch.Tensor, torch.Tensor]:
@@ -140,7 +142,8 @@ class RowModule(torch.nn.Module):
                 f"cannot load rows into an {type(self).__name__} that a run trains: load them into a "
                 "new instance of the model"
             )
-        self.source, self._missed_rows = source, False
+        self.source = source
+        self._missed_rows = False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _gather(self, ids: Any) -> tuple[torch.Tensor, torch.Tensor, int | None]:
@@ -163,9 +166,11 @@ class RowModule(torch.nn.Module):
                 stacklevel=2,
             )
         distinct, positions = torch.unique(ids.long(), return_inverse=True)
-        distinct, padding = distinct.cpu(), None
+        distinct = distinct.cpu()
+        padding = None
         if self.padding_idx is not None and (is_padding := distinct == self.padding_idx).any():
-            distinct, padding = distinct[~is_padding], int(is_padding.nonzero())
+            distinct = distinct[~is_padding]
+            padding = int(is_padding.nonzero())
         lookup = self.source.read(distinct.numpy(), self)
         rows = _Rows.apply(self.anchor, *lookup)
         if padding is not None:
@@ -268,7 +273,8 @@ class EmbeddingBag(RowModule):
         super().__init__(embedding_dim, *positional, **options)
         if mode not in MODES:
             raise UserError(f'EmbeddingBag: mode must be "sum", "mean" or "max", not {mode!r}')
-        self.mode, self.include_last_offset = mode, include_last_offset
+        self.mode = mode
+        self.include_last_offset = include_last_offset
 
     def forward(
         self,

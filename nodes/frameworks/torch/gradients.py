@@ -49,7 +49,9 @@ class TorchGradients:
         expects_overflow: bool,
         stays_on_device: bool,
     ) -> None:
-        self._names, self._buffers, self._stays_on_device = names, buffers, stays_on_device
+        self._names = names
+        self._buffers = buffers
+        self._stays_on_device = stays_on_device
         self._flags = self._read_flags()
         self._parameters = [parameter for parameter in reversed(names) if parameter.requires_grad]
         self.sizes: Sequence[int] = [parameter.numel() for parameter in self._parameters]
@@ -79,7 +81,8 @@ class TorchGradients:
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         """Begin to collect the gradient of a microbatch, just before the script computes it."""
-        self._microbatch, self._sums = microbatch, sums
+        self._microbatch = microbatch
+        self._sums = sums
         self._fresh: list[Any] = [None] * len(self._parameters)
         self._kinds = bytearray(len(self._parameters))
 
@@ -90,7 +93,8 @@ class TorchGradients:
         is_last = self._microbatch.calls == self._microbatch.expected_calls
         hooks = []
         for index, parameter in enumerate(self._parameters):
-            parameter.grad, self._fresh[index] = self._fresh[index], None
+            parameter.grad = self._fresh[index]
+            self._fresh[index] = None
             if is_last and not self._stays_on_device and parameter.requires_grad:
                 hooks.append(
                     parameter.register_post_accumulate_grad_hook(partial(self._take, index))
@@ -101,10 +105,12 @@ class TorchGradients:
             for hook in hooks:
                 hook.remove()
             for index, parameter in enumerate(self._parameters):
-                self._fresh[index], parameter.grad = parameter.grad, self._earlier[index]
+                self._fresh[index] = parameter.grad
+                parameter.grad = self._earlier[index]
 
     def _take(self, index: int, parameter: Any) -> None:
-        grad, parameter.grad = parameter.grad, None
+        grad = parameter.grad
+        parameter.grad = None
         self._add(index, grad)
 
     def _add(self, index: int, grad: Any) -> None:
@@ -236,5 +242,7 @@ class TorchGradients:
 
     def close(self) -> None:
         """Drop the partial sums."""
-        self._sent, self._fresh, self._earlier = [], [], []
+        self._sent = []
+        self._fresh = []
+        self._earlier = []
         self._microbatch = self._sums = None

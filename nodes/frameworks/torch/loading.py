@@ -45,7 +45,8 @@ class _Microbatches:
     """A dataset that maps indices, a seed and a count to so many copies of a microbatch."""
 
     def __init__(self, loader: Any, generators: Generators) -> None:
-        self.dataset, self._collate = loader.dataset, loader.collate_fn
+        self.dataset = loader.dataset
+        self._collate = loader.collate_fn
         self._generators = generators
 
     def __getitem__(self, key: tuple[Any, int, int]) -> list[Any]:
@@ -148,7 +149,8 @@ class _Indices:
     """
 
     def __init__(self, source: _Sampled, number: int, indices: Any, framework: Framework) -> None:
-        self._source, self.number = weakref.proxy(source), number
+        self._source = weakref.proxy(source)
+        self.number = number
         self.indices = list(indices)  # a sampler may reuse its list
         self.count = len(self.indices)
         self.checksum = data.summarize(self.indices, framework).checksum or 0
@@ -183,7 +185,8 @@ class _Sampled(BatchSource):
         self, loader: Any, framework: Framework, generators: Generators, predict: Predict
     ) -> None:
         super().__init__(loader, framework, generators)
-        self._predict, self._stateful = predict, None
+        self._predict = predict
+        self._stateful = None
         self._depth = loader.num_workers * (loader.prefetch_factor or 0)
         self._prefetcher = _persistent.get(loader)
         self._last: _Indices | None = None

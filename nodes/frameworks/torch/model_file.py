@@ -63,7 +63,8 @@ def load_model(model: torch.nn.Module, path: str | os.PathLike[str]) -> list[str
     """
     path = Path(path)
     file = TensorFile(path)
-    tables, modules = MappedRows.open(file, writable=True), row_modules(model)
+    tables = MappedRows.open(file, writable=True)
+    modules = row_modules(model)
     for name, module in modules.items():
         if name not in tables and not any(map(len, module.source.tensors().values())):
             raise BadCheckpoint(f"{path} has no rows for {name}")

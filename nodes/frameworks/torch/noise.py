@@ -16,7 +16,8 @@ import torch
 from nodes.frameworks.loop import ROUNDING, Microbatch
 from nodes.frameworks.torch import internals
 
-UNIFORM, NORMAL = 0.55, 0.5
+UNIFORM = 0.55
+NORMAL = 0.5
 """What replaces uniform and normal noise. Zero would hide the terms that the noise multiplies."""
 MAX_CHOICES = 1 << 24
 """An integer from a larger range stays random. It may seed other noise, which must be recognized."""

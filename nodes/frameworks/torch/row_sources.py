@@ -54,7 +54,8 @@ class StoredRows:
     in_loop: ClassVar[bool] = False
 
     def __init__(self, keys: torch.Tensor, weights: torch.Tensor) -> None:
-        self.keys, self.weights = keys, weights
+        self.keys = keys
+        self.weights = weights
 
     @classmethod
     def empty(cls, dim: int) -> StoredRows:
@@ -128,13 +129,15 @@ class RunRows:
     _is_hidden: ClassVar[bool] = False
 
     def __init__(self, read: Callable[[Ids], Lookup], download: Callable[[], StoredRows]) -> None:
-        self._read, self.download = read, download
+        self._read = read
+        self.download = download
 
     @classmethod
     @contextlib.contextmanager
     def hidden(cls) -> Iterator[None]:
         """Leave the rows out of all state dicts within the block, because the shards keep them."""
-        earlier, cls._is_hidden = cls._is_hidden, True
+        earlier = cls._is_hidden
+        cls._is_hidden = True
         try:
             yield
         finally:
@@ -174,13 +177,16 @@ class TableRows:
         def backward(gradient: Floats) -> None:
             # An earlier pass may have failed, or have been torch.autograd.grad().
             if (current := internals.backward_pass_id()) != self._pass:
-                self._gradients, self._pass = [], current
+                self._gradients = []
+                self._pass = current
             self._gradients.append((ids, gradient))
 
         return Lookup(self._table.pull(ids, training=module.training), backward)
 
     def _push(self, anchor: Any) -> None:
-        gradients, self._gradients, anchor.grad = self._gradients, [], None
+        gradients = self._gradients
+        self._gradients = []
+        anchor.grad = None
         if gradients and self._pass == internals.backward_pass_id():
             self._table.push(*map(np.concatenate, zip(*gradients, strict=True)))
 

@@ -118,7 +118,8 @@ class SparseTables:
                 for name, module in self._modules.items()
             ]
             self._table.push_rows(self._table_step, tuple(rows))
-            self._table_step, self._released = self._table_step + 1, {}
+            self._table_step = self._table_step + 1
+            self._released = {}
         return self._table_step
 
     def _before_save(self) -> None:
@@ -133,7 +134,8 @@ class SparseTables:
         )
 
     def _read(self, name: str, ids: Ids) -> Lookup:
-        (keys, positions), microbatch = distinct_keys(ids), self._microbatch
+        keys, positions = distinct_keys(ids)
+        microbatch = self._microbatch
         index = [*self._modules].index(name)
         rows = self._table.pull_rows(self.push(), index, keys, microbatch is not None)
 
@@ -174,7 +176,8 @@ class SparseTables:
 
     def start(self) -> None:
         """Begin to collect a microbatch's row gradients, just before the script computes it."""
-        self._microbatch, StoredRows.in_loop = {}, True
+        self._microbatch = {}
+        StoredRows.in_loop = True
 
     @contextlib.contextmanager
     def collecting(self) -> Iterator[None]:
@@ -187,7 +190,9 @@ class SparseTables:
 
     def stop(self) -> dict[str, tuple[Ids, Floats]]:
         """End the microbatch if there is one, and return its ids and their gradients by table."""
-        calls, self._microbatch, StoredRows.in_loop = self._microbatch or {}, None, False
+        calls = self._microbatch or {}
+        self._microbatch = None
+        StoredRows.in_loop = False
         return {name: _concatenate(own) for name, own in calls.items()}
 
     def apply(self, trees: Sequence[Mapping[str, Any]], scale: float, scaler: Any) -> None:
@@ -273,7 +278,9 @@ class GradientsWithRows(TorchGradients):
     ) -> None:
         tables.begin()
         super().__init__(*rest, **options)
-        self._tables, self._optimizers, self._scaler = tables, optimizers, scaler
+        self._tables = tables
+        self._optimizers = optimizers
+        self._scaler = scaler
 
     def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         """See `TorchGradients.start`."""
@@ -287,7 +294,8 @@ class GradientsWithRows(TorchGradients):
 
     def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
         """Return the result of `TorchGradients.stop`, and the microbatch's row gradients."""
-        dense, rows = super().stop(microbatch, sums), self._tables.stop()
+        dense = super().stop(microbatch, sums)
+        rows = self._tables.stop()
         return dense, rows if microbatch.weight else {}
 
     def can_apply(self, trees: Sequence[Any]) -> bool:
@@ -324,7 +332,8 @@ def _left_over(name: str) -> UserError:
 
 def _needs_table(name: str, module: RowModule, groups: Sequence[Any]) -> bool:
     """Return True if a module is to be trained and has no table yet; raise `UserError` if it cannot."""
-    source, anchor = module.source, module.anchor
+    source = module.source
+    anchor = module.anchor
     if isinstance(source, RunRows):
         return False
     if not isinstance(source, StoredRows):

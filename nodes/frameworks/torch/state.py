@@ -85,7 +85,8 @@ def _like(parameter: Any, tensor: Any) -> Any:
 class _Torch(Framework):
     """See `Framework`."""
 
-    format, first_hook = "pt", sys.maxsize
+    format = "pt"
+    first_hook = sys.maxsize
 
     def is_tensor(self, value: object) -> bool:
         if not issubclass(type(value), torch.Tensor):
@@ -328,7 +329,8 @@ def _signature(module: Any) -> str:
 
 def attributes_of(module: Any) -> dict[str, Any]:
     """Return the plain attributes that a loop may change, such as a dropout rate or a pruning mask."""
-    is_own, found = is_user_defined(type(module)), dict[str, Any]()
+    is_own = is_user_defined(type(module))
+    found = dict[str, Any]()
     for key, value in vars(module).items():
         is_private = key in internals.MODULE_ATTRIBUTES or (key.startswith("_") and not is_own)
         if type(value) in (bool, int, float) or (not is_private and _is_data(value)):
@@ -417,8 +419,10 @@ def _restore_module(module: Any, tree: Any) -> None:
 
 
 def _restore_optimizer(optimizer: Any, tree: Any) -> None:
-    state, parameters = dict(tree), _parameters(optimizer)
-    local, saved = state.pop(LOCAL), state.pop("parameters")
+    state = dict(tree)
+    parameters = _parameters(optimizer)
+    local = state.pop(LOCAL)
+    saved = state.pop("parameters")
     devices.adapt_to_kernels(state, optimizer)
     optimizer.load_state_dict(state)
     internals.set_stepped(optimizer, stepped=local["stepped"])

@@ -61,9 +61,14 @@ class ClusterGroup:
     """
 
     def __init__(self, worker: WorkerPeer) -> None:
-        self._worker, self._output, self._pid = worker, worker.output, os.getpid()
-        self.settings, self.seed = worker.settings, worker.settings.seed
-        self.lock_file, self.in_host_first, self.joined = worker.files.lock, False, False
+        self._worker = worker
+        self._output = worker.output
+        self._pid = os.getpid()
+        self.settings = worker.settings
+        self.seed = worker.settings.seed
+        self.lock_file = worker.files.lock
+        self.in_host_first = False
+        self.joined = False
         self.memory = worker.memory
         self._calls: deque[Callable[[], object]] = deque()
         self._is_awake = self.is_exiting = False
@@ -168,7 +173,8 @@ class ClusterGroup:
         """See `Group.arrive`."""
         if self._start is not None:
             self._start.unlink(missing_ok=True)
-            self._start, self._output.step = None, self._worker.files.fetched_step
+            self._start = None
+            self._output.step = self._worker.files.fetched_step
             if self._worker.project.copy is not None:  # the run may have passed further barriers
                 self._call(self._worker.project.fetch)
                 self._call(self._worker.project.repair)
@@ -415,7 +421,8 @@ class ClusterGroup:
             raise UserError("a run can be used only in the script's own process, not in a child")
         if self.in_host_first:
             raise UserError("move this out of host_first(): the other workers wait for that block")
-        worker, result = self._worker, Future[T]()
+        worker = self._worker
+        result = Future[T]()
 
         async def run() -> None:
             try:

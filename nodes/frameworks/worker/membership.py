@@ -56,20 +56,25 @@ def find_membership(
         NotReady: No cluster is given and there is no such local run, or its machine is unreachable.
         UserError: The secret is invalid, or several local runs match.
     """
-    me, run = new_identity(restarter.name or name, "worker"), restarter.run or run
+    me = new_identity(restarter.name or name, "worker")
+    run = restarter.run or run
     if (info := restarter.bootstrap) is None:
         info = read_bootstrap_info(lifeline) if lifeline is not None else None
         info = BootstrapInfo.read(bootstrap) if bootstrap is not None else info
-    restarter.name, restarter.bootstrap = me.name, info
+    restarter.name = me.name
+    restarter.bootstrap = info
     zookeeper = config.cluster.zookeeper.address
     if info is not None and info.join:
-        join, secret = info.join, info.secret
+        join = info.join
+        secret = info.secret
         config = _in_cluster(config, config.cluster.name)
     elif join is not None or zookeeper is not None:
         secret = read_secret(config, join)
     else:
         local = find_local_run(run)
-        join, secret, run = local.address, local.read_secret(), local.run
+        join = local.address
+        secret = local.read_secret()
+        run = local.run
         config = _in_cluster(config, local.cluster)
     if join is not None:
         config = without_zookeeper(config)

@@ -46,7 +46,8 @@ def fork_worker(copy: WorkingCopy, membership: Membership, restarter: Restarter)
     """
     copy.cache.discard(copy.name)  # a copy without a worker may have been through a power failure
     entry = copy.cache.hold(copy.name)
-    parent, has_threads = os.getpid(), threading.active_count() > 1
+    parent = os.getpid()
+    has_threads = threading.active_count() > 1
     if (child := os.fork()) == 0:
         die_with_parent()
         if os.getppid() != parent:

@@ -71,7 +71,8 @@ class WorkerPeer:
         self, membership: Membership, restarter: Restarter, project: WorkerProject
     ) -> None:
         self.project = project
-        self._membership, self._restarter = membership, restarter
+        self._membership = membership
+        self._restarter = restarter
         self.name = membership.me.name
         self.output = Output()
         self.memory = MemoryLimits()
@@ -99,7 +100,8 @@ class WorkerPeer:
         self._sending = asyncio.Lock()  # the driver drops lines that arrive out of order
         self._loop: asyncio.AbstractEventLoop
         self._link: DriverLink
-        self._wake, self._accepted = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._accepted = asyncio.Event()
 
     def start(self) -> str:
         """Join the cluster, and return the run's name once its driver has replied.
@@ -124,9 +126,11 @@ class WorkerPeer:
             return
         self.output.close()
         self._differs = differs
-        self._end, self._ended = end, True
+        self._end = end
+        self._ended = True
         self.call_soon(self._wake.set)
-        cluster, reports = self._membership.config.cluster, -1
+        cluster = self._membership.config.cluster
+        reports = -1
         # Wait for as long as the thread keeps sending reports.
         while self._thread.is_alive() and reports != self._reports:
             reports = self._reports
@@ -165,7 +169,8 @@ class WorkerPeer:
         """
         if self._ended or self.dismissal is not None:
             return
-        self.dismissal, self._restart_with = end, None
+        self.dismissal = end
+        self._restart_with = None
         if self.output.step == SETUP:
             exit_within(2 * REPORT_INTERVAL, end)
         elif end.exit_code:
@@ -190,7 +195,8 @@ class WorkerPeer:
     async def join(self, description: Description) -> ScriptReplica:
         """Describe the script to the driver, and join the other workers once it has accepted that."""
         self._description = description
-        self._role.device, self._role.kind = description.device, description.kind
+        self._role.device = description.device
+        self._role.kind = description.kind
         self._wake.set()
         await self._accepted.wait()
         replica = self._replica = await self._role.join(
@@ -260,8 +266,10 @@ class WorkerPeer:
     async def _connect(self, peer: Peer, run: str | None) -> None:
         """Find the driver, and let the script start unless the process needs another hash seed."""
         self._link = DriverLink(peer, run)
-        setup, members = await self._link.connect(), peer.coordinator.members
-        self._restarter.run, self._role.scope = setup.run, WorkerScope(SCRIPT_TASK, setup.run)
+        setup = await self._link.connect()
+        members = peer.coordinator.members
+        self._restarter.run = setup.run
+        self._role.scope = WorkerScope(SCRIPT_TASK, setup.run)
         self.settings = ScriptConfig.model_validate_json(setup.settings)
         self.files = WorkerFiles(setup, peer.me.name)
         self.standing.delivers_files = self.files.shared or not self._membership.by_hand
@@ -280,7 +288,8 @@ class WorkerPeer:
     ) -> None:
         """Send reports to the driver and obey its replies, until the script ends or must restart."""
         watching = draining = False
-        due, status = 0.0, ""
+        due = 0.0
+        status = ""
         while not self._ended and self._restart_with is None:
             woken = self._wake.is_set()
             self._wake.clear()
@@ -295,7 +304,8 @@ class WorkerPeer:
                 self.output.trim()
             news = speaks and bool(self.output)
             if speaks and not news:
-                previous, status = status, self.output.status
+                previous = status
+                status = self.output.status
                 news = status != previous
             waiting = self._description is not None and not self._accepted.is_set()
             if woken or news or waiting or self._loop.time() >= due:
@@ -345,7 +355,9 @@ class WorkerPeer:
         with_lines: bool = False,
     ) -> ScriptDirective:
         """Send one report, and dismiss the worker if the reply says so."""
-        output, speaks, body = self.output, self._speaks, b""
+        output = self.output
+        speaks = self._speaks
+        body = b""
         if self._description is not None and not self._accepted.is_set():
             body = self._description.model_dump_json(exclude_defaults=True).encode()
         report = ReportScript(

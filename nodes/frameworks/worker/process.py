@@ -145,8 +145,11 @@ class _Process:
     """Manages a worker's process while it runs a script: its signal handlers, forks and exit."""
 
     def __init__(self, worker: WorkerPeer, group: ClusterGroup, script: str) -> None:
-        self._worker, self._script, self._pid = worker, script, os.getpid()
-        self._group, worker.on_join = group, self._handle_signals
+        self._worker = worker
+        self._script = script
+        self._pid = os.getpid()
+        self._group = group
+        worker.on_join = self._handle_signals
         self._handlers: dict[signal.Signals, Any] = {}
         self._requests = SignalDebouncer()
         self._signal: signal.Signals | None = None

@@ -71,7 +71,8 @@ class WorkerProject:
 
         Call this on the peer's event loop, once the worker has found its driver.
         """
-        self._client, self._loop = client, asyncio.get_running_loop()
+        self._client = client
+        self._loop = asyncio.get_running_loop()
 
     def enter(
         self, command: ScriptCommand, show: Callable[[str], None], patience: float
@@ -92,7 +93,8 @@ class WorkerProject:
         if self._digest is None:
             return command, command.find()
         manifest = self._manifest = self._wait(self._client.fetch_manifest(self._digest))
-        cache, copy = Cache.default(), self.copy
+        cache = Cache.default()
+        copy = self.copy
         snapshot = ProjectSnapshot(manifest, cache)
         if copy is None:
             with cache.writing():
@@ -104,7 +106,8 @@ class WorkerProject:
         self._patience = patience
         self._wait(self.fetch())  # now, while no other worker waits for this one
         os.chdir(copy.locate(manifest.directory))
-        copy_location.root, copy_location.project = copy.locate(""), manifest.root
+        copy_location.root = copy.locate("")
+        copy_location.project = manifest.root
         os.environ["PWD"] = os.getcwd()
         echo(f"received {format_bytes(fetched)} of the project; working in {os.getcwd()}")
         sys.path[:0] = map(copy.locate, manifest.search_path)
@@ -114,7 +117,8 @@ class WorkerProject:
         return replace(command, arguments=arguments), command.find()
 
     def _enter_in_place(self, command: ScriptCommand, snapshot: ProjectSnapshot) -> Path | None:
-        directory, files = snapshot.manifest.directory, snapshot.manifest.files
+        directory = snapshot.manifest.directory
+        files = snapshot.manifest.files
         # The script's files would be stranded in another directory of the same name.
         if not os.access(directory, os.X_OK) or (files and not any(map(os.path.exists, files))):
             raise NotReady(
@@ -163,7 +167,8 @@ class WorkerProject:
             return
         own_since_ns = self._started_ns if self._is_main is None else time.time_ns()
         is_newcomer = self._is_main is None and replica.members[0] != replica.me
-        self._is_main, self._outputs = replica.is_main, None
+        self._is_main = replica.is_main
+        self._outputs = None
         await cancel_and_wait(*self._sweeping)
         if replica.is_main:
             term = Term(replica.me.name, replica.spec.attempt, replica.role_generation)

@@ -71,7 +71,9 @@ class _SetUpTorch:
     """An import hook that sets up PyTorch once the script has imported it, which it may never do."""
 
     def __init__(self, group: ClusterGroup) -> None:
-        self._group, self._searching, self._has_told = group, False, False
+        self._group = group
+        self._searching = False
+        self._has_told = False
 
     def _before_step(self, *_: object) -> None:
         """Tell a script that trains alone which line it lacks.

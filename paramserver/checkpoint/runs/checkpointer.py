@@ -85,7 +85,10 @@ class Checkpointer:
     def __init__(
         self, spec: RunSpec, router: Router, scheduler: Callable[[], str], scratch: Path
     ) -> None:
-        self._spec, self._router, self._scheduler, self._scratch = spec, router, scheduler, scratch
+        self._spec = spec
+        self._router = router
+        self._scheduler = scheduler
+        self._scratch = scratch
         self.snapshots = RunSnapshots(spec, router, scheduler)
         self._calls = StorageCalls(None, spec.recovery_timeout)
         self._slots = asyncio.Semaphore(THREADS)  # limits the files in this process's memory
@@ -131,7 +134,10 @@ class Checkpointer:
             ParamserverError: See `RunSnapshots.take`. A failover of a primary also makes this call
                 fail.
         """
-        run, spec, checkpoints, started = self._calls.run, self._spec, log.checkpoints, time.time()
+        run = self._calls.run
+        spec = self._spec
+        checkpoints = log.checkpoints
+        started = time.time()
         position, previous = await run(log.take_over)
         has_rows = spec.table is not None and bool(spec.table.rows)
         folders: list[str] = []
@@ -157,7 +163,8 @@ class Checkpointer:
                 writer = f"{log.owner}{next(self._tries):x}"
                 folders.append(folder_name(position, *moment, writer, number))
                 parent = previous if previous and previous.folder == self._last_folder else None
-                self._last_folder, increment = None, None
+                self._last_folder = None
+                increment = None
                 if parent is None:
                     await self._collect(log, keep)  # frees the room that a failed try's files take
                 elif has_rows and (training or version or script_step is not None):
@@ -202,7 +209,8 @@ class Checkpointer:
             record = version.model_copy(update={"number": number, "time": time.time()})
             manifest = manifest.model_copy(update={"version": record})
         await run(log.commit, position, manifest)
-        self._last_folder, self.relays_next = manifest.folder, False
+        self._last_folder = manifest.folder
+        self.relays_next = False
         if self._named is not None:
             await run(log.supersede_after, self._named)
         await self._collect(log, keep)
@@ -253,7 +261,8 @@ class Checkpointer:
         increment: Increment | None = None,
     ) -> list[StoredSlice]:
         """Have the primaries write a snapshot, and pass the files that they send to ``write``."""
-        spec, router = self._spec, self._router
+        spec = self._spec
+        router = self._router
 
         async def relay(address: str, file: PendingFile) -> None:
             async with self._slots:
@@ -299,7 +308,8 @@ class Checkpointer:
             RequestFailed, NotReady: A shard or the directory is unavailable.
             ShardFull: The rows exceed ``cluster.shard_memory``.
         """
-        folder, slices = checkpoint.manifest.folder, checkpoint.manifest.slices
+        folder = checkpoint.manifest.folder
+        slices = checkpoint.manifest.slices
         chain = checkpoint.manifest.chain
         read = FolderFiles(self._calls, checkpoint.log, folder, chain).read
         self._named = checkpoint if checkpoint.is_named else None
@@ -338,8 +348,10 @@ class Checkpointer:
         chain: tuple[str, ...] = (),
     ) -> None:
         """Have the primaries load ``slices``, and wait for as long as they make progress."""
-        spec, failed = self._spec, set[tuple[int, ...]]()
-        table, transfer = spec.table_name, f"load-{spec.attempt}"
+        spec = self._spec
+        failed = set[tuple[int, ...]]()
+        table = spec.table_name
+        transfer = f"load-{spec.attempt}"
 
         async def send(call: GroupCall) -> None:
             indices = call.group.indices

@@ -26,7 +26,8 @@ from paramserver.errors import BadCheckpoint
 from paramserver.shard import COUNTER_WIDTH, ages, counter_stores, stamp, warm_records
 from paramserver_kernels.optimizer import state_count
 
-_DENSE, _STEPS = "state.", "steps."
+_DENSE = "state."
+_STEPS = "steps."
 """The prefixes of the dense arrays and of the step counts in a file."""
 
 
@@ -122,7 +123,8 @@ class OptimizerState:
         run, and so older than the checkpoint. A row that the checkpoint lacks has then expired in
         between, and stays expired.
         """
-        ids, state = ids_of(block.keys), self.rows.get(f"{name}/state")
+        ids = ids_of(block.keys)
+        state = self.rows.get(f"{name}/state")
         records = warm_records(spec, block)
         if state is not None:
             known = state.contains(ids)

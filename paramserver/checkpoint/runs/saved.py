@@ -79,7 +79,8 @@ class Checkpoint:
         """Build a `Checkpoint` from its manifest; raise `BadCheckpoint` if it is not that of a run."""
         if manifest.run is None:
             raise BadCheckpoint(f"{checkpoints.location} has the checkpoints of a table, not a run")
-        home, progress = parse_location(checkpoints.location).parent, manifest.run.progress
+        home = parse_location(checkpoints.location).parent
+        progress = manifest.run.progress
         return cls(checkpoints, manifest, manifest.run.spec, progress.to_dict(), home, older)
 
     def spec_as(self, kind: type[S]) -> S:
@@ -150,7 +151,8 @@ class Checkpoint:
 
     def verify(self) -> None:
         """Read all files that a run needs to resume; raises like `read`."""
-        files, folders = self.manifest.files, self.manifest.folders
+        files = self.manifest.files
+        folders = self.manifest.folders
         for name in sorted(files.keys() - {BEST_FILE}):
             deque(self.log.stream(folders[name], name, files[name]), maxlen=0)
 
@@ -353,7 +355,8 @@ def _unusable(
     checkpoints: CheckpointLog, damage: Mapping[LogPosition, BadCheckpoint]
 ) -> BadCheckpoint:
     """Return the error for damaged checkpoints from which there is no automatic fallback."""
-    advice, listing = "because no older checkpoint can take its place", checkpoints.listing()
+    advice = "because no older checkpoint can take its place"
+    listing = checkpoints.listing()
     for position in reversed(listing.lineage):
         if position < min(damage) and position not in listing.damaged:
             with contextlib.suppress(BadCheckpoint):

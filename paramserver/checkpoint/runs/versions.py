@@ -54,9 +54,11 @@ class VersionReader:
         Manifests are cached, so it is cheap to call this repeatedly to watch for new versions.
         """
         if isinstance(self._run, Path) and not has_log(self._run):
-            self._records, self.unreadable = {}, ()
+            self._records = {}
+            self.unreadable = ()
             return []
-        listing, unreadable = self._log.listing(), []
+        listing = self._log.listing()
+        unreadable = []
         records = {at: self._records[at] for at in listing.checkpoints if at in self._records}
         if self._is_another_run(records):
             records = {}
@@ -73,7 +75,8 @@ class VersionReader:
                 if position in listing.damaged:
                     state = "damaged"
                 versions.append(ListedVersion(version, position, state))
-        self._records, self.unreadable = records, unreadable
+        self._records = records
+        self.unreadable = unreadable
         return versions
 
     def _is_another_run(self, records: Mapping[LogPosition, Version | None]) -> bool:

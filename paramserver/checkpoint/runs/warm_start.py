@@ -38,7 +38,9 @@ class WarmStart:
         rows: Mapping[str, MappedRows],
         state: OptimizerState,
     ) -> None:
-        self._spec, self._weights, self._state = spec, weights, state
+        self._spec = spec
+        self._weights = weights
+        self._state = state
         self._stores = {
             store: rows[name]
             for store, (name, table) in enumerate(spec.sparse_tables)

@@ -75,7 +75,8 @@ class FileRelay:
         The call waits for a pending file that is not among those ``known`` to the driver. The wait also
         ends when ``has_ended()`` is True, and when the long poll times out.
         """
-        keys, now = [(*transfer, index) for index in slices], asyncio.get_running_loop().time
+        keys = [(*transfer, index) for index in slices]
+        now = asyncio.get_running_loop().time
 
         def new_files() -> list[PendingFile]:
             waiting = [self._waiting[key] for key in keys if key in self._waiting]
@@ -98,7 +99,8 @@ class FileRelay:
         Raises:
             NotReady: The driver has stopped polling.
         """
-        loop, key = asyncio.get_running_loop(), (*transfer, index)
+        loop = asyncio.get_running_loop()
+        key = (*transfer, index)
         file = PendingFile(index, number, sum(map(len, pieces)))
         waiting = self._waiting[key] = _Waiting(file, pieces, loop.create_future(), loop.time())
         self.changes.notify()

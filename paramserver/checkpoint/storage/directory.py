@@ -24,9 +24,12 @@ Content = bytes | bytearray | memoryview
 OnProgress = Callable[[int], None]
 
 STORAGE_FORMAT = StoredFormat("paramserver-storage", version=1, oldest=1)
-MARKER, MAX_MARKER_BYTES = "paramserver.storage", 256
+MARKER = "paramserver.storage"
+MAX_MARKER_BYTES = 256
 """The file in the root of an initialized storage that holds its ID, and a bound on its size."""
-PART_BYTES, MAX_PARTS, TRANSFERS = 16 << 20, 9000, 4
+PART_BYTES = 16 << 20
+MAX_PARTS = 9000
+TRANSFERS = 4
 """A multipart upload's size and number of parts, and how many of them are in memory at a time."""
 PART_TIMEOUT = timedelta(seconds=120)
 """The time allowed for sending one part and receiving the reply.
@@ -132,7 +135,9 @@ class View(Directory):
     """
 
     def __init__(self, base: Directory, prefix: str, identity: str | None = None) -> None:
-        self._base, self.prefix, self._expected = base, prefix, identity
+        self._base = base
+        self.prefix = prefix
+        self._expected = identity
         self.identity = identity or base.identity
         self.location = _join(base.location, prefix)
 
@@ -224,7 +229,8 @@ class LocalDirectory(Directory):
     """
 
     def __init__(self, root: Path, *, needs_links: bool = True) -> None:
-        self._root, self._needs_links = root, needs_links
+        self._root = root
+        self._needs_links = needs_links
         self.location = str(root)
 
     def write(self, key: str, *parts: Content) -> None:
@@ -426,7 +432,8 @@ class BucketDirectory(Directory):
     @_bucket_errors()
     def read(self, key: str, limit: int, offset: int = 0) -> bytes | None:
         """See `Directory.read`."""
-        pieces, size = [], 0
+        pieces = []
+        size = 0
         span = (offset, offset + max(limit, 1)) if offset else None
         try:
             for piece in self._bucket.read(self._prefix + key, span=span):

@@ -41,7 +41,8 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
         storage: The cluster's storage.
         in_use: The folders of the tables in the cluster map, whose tombstones are still needed.
     """
-    tables, errors = [], []
+    tables = []
+    errors = []
     for folder in sorted({key.split("/")[1] for key in storage.list(ROOT) if key.count("/") > 2}):
         if not re.fullmatch(FOLDER_PATTERN, folder):
             continue
@@ -82,7 +83,8 @@ def roll_back(log: CheckpointLog) -> tuple[Manifest, list[str]]:
     Raises:
         UserError: The table has no intact checkpoint, or a newer one has another format.
     """
-    listing, damage = log.listing(), dict[LogPosition, str]()
+    listing = log.listing()
+    damage = dict[LogPosition, str]()
     for position in listing.checkpoints:
         try:
             manifest = log.read(position)

@@ -135,7 +135,8 @@ class TableCheckpointer:
         ]
 
     def _apply_map(self) -> None:
-        cluster_map, previous = self.view.map, self._schedules
+        cluster_map = self.view.map
+        previous = self._schedules
         self._schedules = {}
         for name, entry in cluster_map.tables.items():
             if entry.storage and cluster_map.members[entry.blocks[0].chain[0]].id == self.me:
@@ -158,7 +159,8 @@ class TableCheckpointer:
         issuer, number = message.ticket or (None, 0)
         # A number that was never issued would keep starting checkpoints until they had reached it.
         if issuer != self._id or number > schedule.requested:
-            number, schedule.leaving = next(self._numbers), message.leaving or schedule.leaving
+            number = next(self._numbers)
+            schedule.leaving = message.leaving or schedule.leaving
         schedule.requested = max(schedule.requested, number)
         self._wake()
         wait = min(message.wait, LONG_POLL_FRACTION * self.timeout)
@@ -185,7 +187,8 @@ class TableCheckpointer:
                     if schedule.requested > schedule.started or (is_due and self._is_set(name)):
                         running += 1
                         schedule.started = next(self._numbers)
-                        leaving, schedule.leaving = schedule.leaving, None
+                        leaving = schedule.leaving
+                        schedule.leaving = None
                         group.create_task(self._take(name, schedule, leaving))
                 await self._changes.until(lambda: self._dirty, min(POLL_INTERVAL, self.interval))
 
@@ -195,7 +198,8 @@ class TableCheckpointer:
 
     async def _take(self, name: str, schedule: _Schedule, leaving: PeerId | None) -> None:
         now = asyncio.get_running_loop().time
-        started, taken = now(), time.time()
+        started = now()
+        taken = time.time()
         try:
             if self._schedules.get(name) is not schedule:
                 raise Moved(f"{self.me.name} no longer checkpoints table {name!r}")
@@ -204,13 +208,15 @@ class TableCheckpointer:
             )
             await checkpoint.take(schedule, f"{self._id:x}-{schedule.started}", taken)
         except ParamserverError as error:
-            schedule.error, schedule.failures = error.copy(), schedule.failures + 1
+            schedule.error = error.copy()
+            schedule.failures = schedule.failures + 1
             delay = POLL_INTERVAL * 2 ** min(schedule.failures - 1, 20)
             schedule.due = now() + min(delay, self.interval)
             level = logging.WARNING if schedule.is_failing else logging.DEBUG
             log.log(level, "cannot checkpoint table %s: %s", name, error)
         else:
-            schedule.succeeded, schedule.failures = schedule.started, 0
+            schedule.succeeded = schedule.started
+            schedule.failures = 0
             if leaving is not None:
                 schedule.saved = schedule.started
             schedule.due = started + self.interval
@@ -224,7 +230,8 @@ class TableCheckpointer:
             await asyncio.sleep(POLL_INTERVAL)
             if not self._unreported or (leader := self.leader()) is None:
                 continue
-            tables, self._unreported = self._unreported, {}
+            tables = self._unreported
+            self._unreported = {}
             message = ReportCheckpoints([(name, *rest) for name, rest in tables.items()])
             try:
                 await self.pool.request(leader, message, timeout=self.timeout)
@@ -262,7 +269,9 @@ class _Checkpoint:
             writer: A unique ID for this checkpoint, which differs on each retry.
             started: The current Unix time.
         """
-        entry, primaries, run = self._entry, self._primaries, self._calls.run
+        entry = self._entry
+        primaries = self._primaries
+        run = self._calls.run
         assert entry.storage is not None
         stored = self._calls.log(entry.storage)
         owner = str(entry.attempt)
@@ -325,7 +334,8 @@ class _Checkpoint:
         spec = self._entry.spec
         pin = partial(self._primaries.pin, self._id, leaving=self._leaving)
         versions = await pin()
-        (lowest, _), (highest, _) = min(versions), max(versions)
+        lowest, _ = min(versions)
+        highest, _ = max(versions)
         if spec.is_versioned:  # that version is published, so every slice has received it
             return [highest] * len(versions)
         may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1

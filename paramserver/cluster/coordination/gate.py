@@ -88,7 +88,8 @@ class SessionGate:
                 return await link.request(GetNode(caller=caller, path=path), timeout=timeout)
             return None
 
-        own, node = self.members.own_info, await read(self.layout.map)
+        own = self.members.own_info
+        node = await read(self.layout.map)
         member = await read(self.layout.member(own.name)) if own is not None else None
         owner = member.stat.owner if member is not None else 0
         name_taken = owner not in (0, self.session.id, *self.session.past)

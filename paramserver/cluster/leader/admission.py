@@ -65,9 +65,11 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
         if ahead is not None:
             reason = f"run {ahead}, which is ahead in the queue"
         elif len(demands) >= MAX_ACTIVE_RUNS:
-            reason, barrier = f"one of the {MAX_ACTIVE_RUNS} active runs to end", name
+            reason = f"one of the {MAX_ACTIVE_RUNS} active runs to end"
+            barrier = name
         elif memory := _missing_memory(view, placed := _place(view, view.map, spec), spec):
-            reason, barrier = f"another run to free {memory}", name
+            reason = f"another run to free {memory}"
+            barrier = name
         elif _keeps_minimums(wanted := {**demands, name: demand}, shares, new := allocate(wanted)):
             return _with_shares(view, placed, wanted, new)
         else:
@@ -116,7 +118,8 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
     These are the shards outside the preferred placement group, unless that group lacks memory, or
     hosts for the table's replicas. A table with rows uses all shards, because it may grow to any size.
     """
-    shards, tables = available_shards(view), cluster_map.tables
+    shards = available_shards(view)
+    tables = cluster_map.tables
     outside = _hosts_outside_preferred_group(view)
     avoided = frozenset(shard for shard in shards if shard.host in outside)
     others = [shard for shard in shards if shard not in avoided]
@@ -160,7 +163,8 @@ def _hosts_outside_preferred_group(view: LeaderView) -> set[str]:
     shards = [peer for _, peer in sorted(view.present.items()) if "shard" in peer.roles]
     groups = {peer.member.host: "" for peer in shards}
     groups |= {peer.member.host: peer.placement_group for peer in shards if peer.placement_group}
-    sizes, held = Counter(groups.values()), Counter[str | None]()
+    sizes = Counter(groups.values())
+    held = Counter[str | None]()
     if len(sizes) < 2:
         return set()
     for name, entry in view.map.tables.items():
@@ -245,7 +249,8 @@ def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
 def _candidates_and_held(
     view: LeaderView, spec: RunSpec | RunEntry
 ) -> tuple[Sequence[str], Sequence[str]]:
-    candidates, run = workers_for(view, spec), view.map.runs.get(spec.name)
+    candidates = workers_for(view, spec)
+    run = view.map.runs.get(spec.name)
     held: Sequence[str] = ()
     if run is not None:
         held = candidates if run.workers is None else run.workers
@@ -291,7 +296,8 @@ def _place(view: LeaderView, cluster_map: ClusterMap, spec: RunSpec) -> ClusterM
 
 def _missing_memory(view: LeaderView, placed: ClusterMap, spec: RunSpec) -> str | None:
     """Describe the first shard that lacks memory for a run in the map ``placed``, or return None."""
-    total, own = Counter[Member](), Counter[Member]()
+    total = Counter[Member]()
+    own = Counter[Member]()
     for name, entry in placed.tables.items():
         on_primaries = _primary_bytes(view, placed, name)
         for chain in placed.chains_of(name):

@@ -150,7 +150,8 @@ def drop_table(view: LeaderView, name: str, attempt: int) -> ClusterMap:
     Raises:
         Rejected: The table holds the model of an active run.
     """
-    entry, run = view.map.tables.get(name), view.map.run_of(name)
+    entry = view.map.tables.get(name)
+    run = view.map.run_of(name)
     if entry is None or entry.attempt != attempt:
         return view.map
     if run is not None:
@@ -164,7 +165,8 @@ def _describe_differences(existing: TableSpec, requested: TableSpec) -> str:
         return "sparse rows" if existing.rows else "dense weights, not sparse rows"
     if existing.is_versioned != requested.is_versioned:
         return f"versioned={existing.is_versioned}, not {requested.is_versioned}"
-    old, new = _flatten_spec(existing), _flatten_spec(requested)
+    old = _flatten_spec(existing)
+    new = _flatten_spec(requested)
     diffs = [
         f"{key} {old.get(key, 'none')!s:.50}, not {new.get(key, 'none')!s:.50}"
         for key in old | new

@@ -179,13 +179,15 @@ def restore_tables(
     Raises:
         NotReady: The cluster has changed, so the storage must be listed again.
     """
-    cluster_map, shards = view.map, storage_shards(view)
+    cluster_map = view.map
+    shards = storage_shards(view)
     if not _all_shards_have(view, identity):
         raise NotReady("a shard with another storage has joined")
     registered = [peer.member.id for peer in view.present.values()]
     absent = {name for name, _ in absent_chains(cluster_map, registered)}
     for name, table in tables.items():
-        old, entry = before.tables.get(name), cluster_map.tables.get(name)
+        old = before.tables.get(name)
+        entry = cluster_map.tables.get(name)
         is_same = (old and old.attempt) == (entry and entry.attempt)
         is_lost = entry is None or (name in absent and not cluster_map.recovering)
         if not shards or not is_same or not is_lost:

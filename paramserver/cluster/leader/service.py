@@ -165,7 +165,8 @@ class Leader:
 
         A leader that is recovering the map waits for this call, because the saved map may be newer.
         """
-        self._storage_map, self._has_consulted_storage = saved, True
+        self._storage_map = saved
+        self._has_consulted_storage = True
         if self.view.map.recovering:
             self.wake()
 
@@ -473,7 +474,8 @@ class Leader:
             max_map_bytes=MAX_TABLES_BYTES,
             broken_links=self._broken_links.current(self._members_by_id(), self.clock()),
         )
-        view, now = with_cut_off_shards(view, self._host), self.clock()
+        view = with_cut_off_shards(view, self._host)
+        now = self.clock()
         awaited = self._timer.awaited_peers(view, now)
         pausing = {spec.driver: spec for spec in runs.values() if spec.pause_timeout is not None}
         for peer in sorted(awaited - self._awaited):
@@ -514,7 +516,9 @@ class Leader:
         """
         term = await self._await_probes()
         # Before the read, so that a map which has been stored meanwhile does not look lost.
-        last, own, replies = self._last_stored, self.view.map, dict(self.detector.replies)
+        last = self._last_stored
+        own = self.view.map
+        replies = dict(self.detector.replies)
         document = await self.coordinator.records.map_document()
         if (reason := self.stored.refusal(document)) is not None:
             raise Fenced(f"this peer cannot lead, because {reason}")
@@ -523,7 +527,8 @@ class Leader:
             # A leader that has read the map in its current term has not missed any change since.
             current = merged(stored, last, is_latest=term == self._stored_term)
         else:
-            self._last_stored, self._stored_term = stored, term
+            self._last_stored = stored
+            self._stored_term = term
         if needs_merge(own, current, self.detector.me):
             current = merged(current, own)
         current = await self._with_members_maps(current, replies)
@@ -536,13 +541,15 @@ class Leader:
 
     async def _await_probes(self) -> Term | None:
         """Wait for a new term's first round of probes, or for those of new shards; return the term."""
-        detector, term = self.detector, self.coordinator.election.term
+        detector = self.detector
+        term = self.coordinator.election.term
         shards = {peer for peer, info in self._members_by_id().items() if "shard" in info.roles}
         if term != self._probed_term:
             await detector.changes.until(lambda: detector.has_probed_all, PROBE_INTERVAL)
         elif new := shards - self._probed_shards - {detector.me}:
             await detector.changes.until(lambda: new <= detector.replies.keys(), PROBE_INTERVAL)
-        self._probed_term, self._probed_shards = term, shards
+        self._probed_term = term
+        self._probed_shards = shards
         return term
 
     async def _with_members_maps(
@@ -612,7 +619,8 @@ class Leader:
         This requires that a run is waiting for resources, that the driver of ``run`` is gone, and that
         its scheduler is reachable.
         """
-        scheduler, spec = view.map.scheduler(run), view.runs.get(run)
+        scheduler = view.map.scheduler(run)
+        spec = view.runs.get(run)
         if scheduler is None or scheduler.id in view.unreachable:
             return False
         return view.has_backlog and spec is not None and not is_registered(view, spec.driver)
@@ -645,7 +653,8 @@ class Leader:
         if view.map_lost:
             self._has_consulted_storage = False
             log.warning("the coordinator had lost the cluster map: recovered it from the peers")
-        self._last_stored, self._last_written = cluster_map, cluster_map.version
+        self._last_stored = cluster_map
+        self._last_written = cluster_map.version
         self.wake()
         return cluster_map
 

@@ -59,7 +59,8 @@ def slice_bounds(
     """
     if size <= 0:
         raise ValueError(f"a table needs at least one element, not {size}")
-    total, slices = size * ITEMSIZE, TARGET_SLICES
+    total = size * ITEMSIZE
+    slices = TARGET_SLICES
     while min_slice_bytes is None and slices > 1 and total < slices**2 * SLICE_OVERHEAD_BYTES:
         slices //= 2
     if multiple > 1:

@@ -50,7 +50,8 @@ Limit = Annotated[float, Field(ge=1e-30, le=1e30)]
 MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
-MAX_EMPTY_ROWS_BYTES, EMPTY_STORE_BYTES = 256 << 20, 2048
+MAX_EMPTY_ROWS_BYTES = 256 << 20
+EMPTY_STORE_BYTES = 2048
 """The most memory that a table's sparse tables may take while they are still empty, and the fixed
 overhead of one sparse table in one slice. Each also takes the space of one row in every slice.
 """

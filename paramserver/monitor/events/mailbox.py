@@ -58,5 +58,6 @@ class Mailbox:
             if self._events:
                 event = self._events.popleft()
             else:
-                event, self._progress = self._progress, None
+                event = self._progress
+                self._progress = None
         return copy.deepcopy(event)

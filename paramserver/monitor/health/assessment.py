@@ -120,7 +120,8 @@ def merge_problems(*lists: Sequence[Problem]) -> list[Problem]:
         same = {_line(p["message"]): p["peers"] for ps in lists for p in ps if p["kind"] == kind}
         rows = [*same.items()]
         if len(rows) > MAX_PROBLEMS_PER_KIND:
-            rows, rest = rows[: MAX_PROBLEMS_PER_KIND - 1], rows[MAX_PROBLEMS_PER_KIND - 1 :]
+            rest = rows[MAX_PROBLEMS_PER_KIND - 1 :]
+            rows = rows[: MAX_PROBLEMS_PER_KIND - 1]
             peers = sorted({name for _, names in rest for name in names})
             rows.append((f"{len(rest)} more problems of kind {kind}", peers))
         merged += [Problem(kind=kind, message=text, peers=who[:MAX_PEERS]) for text, who in rows]
@@ -232,7 +233,8 @@ class _Assessment:
         Return None if no shard was lost, and whoever started the cluster accepts so few shards, or
         if the chain's run has chosen to do without the other hosts.
         """
-        view, joining = self._view, chain.joining
+        view = self._view
+        joining = chain.joining
         if failed := [member for member in chain.members if not self._is_live(member)]:
             return self._explain_loss(failed)
         if joining is not None and joining not in self._blocked:

@@ -173,7 +173,9 @@ class HealthMonitor:
                 self._published = HealthReport()
 
     def _refresh(self, coordinator: Coordinator) -> None:
-        problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
+        problems = self._stopped_tables()
+        previous = self._checkpoints
+        self._checkpoints = {}
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
@@ -181,7 +183,8 @@ class HealthMonitor:
                 self._checkpoints[key] = None
                 problems += _follow_problems(run["run"], run["follow"])
                 continue
-            directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
+            directory = run["checkpoint"]["directory"]
+            error = run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
             self._checkpoints[key] = previous.get(key) or RunCheckpoint(
                 time=time.time() - checkpoint_age(run), saved=directory is not None
@@ -208,7 +211,8 @@ class HealthMonitor:
             self._leaderless_since = self.clock()
 
     def _own_rows(self) -> ShardRows | None:
-        memory, cluster_map = self.store.memory, self.view.map
+        memory = self.store.memory
+        cluster_map = self.view.map
         if not any(
             member.id == self.me
             for name, entry in cluster_map.tables.items()
@@ -256,13 +260,16 @@ class HealthMonitor:
 
         The method keeps the report up to date until it is cancelled.
         """
-        tracker, elected = HealthTracker(), self.clock()
+        tracker = HealthTracker()
+        elected = self.clock()
         rows_due = elected
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            view, now = leader.last_view, self.clock()
+            view = leader.last_view
+            now = self.clock()
             if view is None or not leader.leads:
-                tracker, elected = HealthTracker(), now
+                tracker = HealthTracker()
+                elected = now
                 continue
             reports = {peer.name: reply.health for peer, reply in detector.replies.items()}
             reports[self.me.name] = self.own
@@ -297,7 +304,8 @@ def _follow_problems(run: str, follow: FollowDocument) -> list[Problem]:
         text = f"run {run}: no new version until this is fixed: {follow['error']}"
         problems.append(_problem("follow_stalled", text))
     if follow["quarantined"]:
-        files, last = pluralize(follow["quarantined"], "file"), follow["last_quarantined"]
+        files = pluralize(follow["quarantined"], "file")
+        last = follow["last_quarantined"]
         problems.append(
             _problem("bad_input", f"run {run}: {files} quarantined, most recently {last}")
         )

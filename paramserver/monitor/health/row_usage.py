@@ -106,7 +106,8 @@ def limit_reports(reports: Mapping[str, ShardRows]) -> dict[str, ShardRows]:
         for table, part in report["tables"].items():
             size, counts = sizes.get(table, (0, 0))
             sizes[table] = size + sum(part["bytes"]), counts + len(part["rows"])
-    kept, room = set(), MAX_COUNTS
+    kept = set()
+    room = MAX_COUNTS
     for table in sorted(sizes, key=lambda table: (-sizes[table][0], table)):
         if sizes[table][1] <= room:
             kept.add(table)

@@ -140,7 +140,8 @@ class HttpServer(web.Server):
         client.begin(request)
         response = await self._respond(request)
         await client.finish(request, response)
-        client.idle, client.idle_since = True, asyncio.get_running_loop().time()
+        client.idle = True
+        client.idle_since = asyncio.get_running_loop().time()
         return response
 
 

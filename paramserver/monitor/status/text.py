@@ -26,7 +26,8 @@ MAX_LINES = 16
 
 def format_status(status: Status, coordinator: str | None) -> list[str]:
     """Return the output of ``paramserver status``; ``coordinator`` names the peer that hosts it."""
-    members, tables = status["members"].values(), status["map"]["tables"]
+    members = status["members"].values()
+    tables = status["map"]["tables"]
     multi_host = not all(is_local(member.address) for member in members)
     rows = [
         (f"  {one.name}", one.address, _duties(one, status, coordinator), _page(one, multi_host))
@@ -61,7 +62,8 @@ def summarize(status: Status) -> list[str]:
 
 def format_tables(tables: Mapping[str, TableDocument]) -> list[str]:
     """Return the output of ``paramserver tables``: each table, and below it its sparse tables."""
-    rows, lines = [], []
+    rows = []
+    lines = []
     for name, table in tables.items():
         where = ", ".join(
             f"{peer['slices']} at {peer['name']} ({peer['address']})"
@@ -178,7 +180,8 @@ def _run_lines(run: ListedRun) -> list[str]:
     """Describe an active run and its workers; no lines if it has just ended."""
     if (state := run.get("state")) is None:
         return [f"run {run['name']}: unreachable: {run['error']}"] if "error" in run else []
-    times, saved = state["time_breakdown"]["workers"], state["checkpoint"]["directory"] is not None
+    times = state["time_breakdown"]["workers"]
+    saved = state["checkpoint"]["directory"] is not None
     active = sorted(times.keys() & workers_in_use(state))
     speed = format_speed(state["speed"]) if state["speed"] else []
     return [

@@ -54,7 +54,9 @@ class Tracker:
     def __init__(
         self, writer: Writer, warn: Callable[[str], None] = echo, limit: int = MAX_QUEUED
     ) -> None:
-        self._writer, self._warn, self._limit = writer, warn, limit
+        self._writer = writer
+        self._warn = warn
+        self._limit = limit
         self._curves = Curves()
         self._queue: deque[Points] = deque()
         self._status: str | None = "failed"

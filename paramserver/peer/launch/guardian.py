@@ -55,7 +55,8 @@ class Guardian:
         with self._process.stdout as ready:
             ready.readline()  # it ignores the signals from here on
         self._pipe = self._process.stdin
-        self.lifeline, self.group = self._pipe.fileno(), self._process.pid
+        self.lifeline = self._pipe.fileno()
+        self.group = self._process.pid
 
     def clean_up(self, timeout: float) -> bool:
         """Make the helper process run its cleanup command now, unless the command already ran.

@@ -83,9 +83,12 @@ class Supervisor:
         recovery_timeout: float = 0.0,
         review: Callable[[str], Verdict | None] | None = None,
     ) -> None:
-        self._launcher, self._job, self._bootstrap = launcher, job, bootstrap
+        self._launcher = launcher
+        self._job = job
+        self._bootstrap = bootstrap
         self._workers = frozenset(workers)
-        self._report, self._recovery_timeout = report, recovery_timeout
+        self._report = report
+        self._recovery_timeout = recovery_timeout
         self._review = review
         self._recovering_until = -math.inf
         self.gone: dict[str, ParamserverError] = {}
@@ -158,7 +161,8 @@ class Supervisor:
         """
         if self._error is not None:
             raise self._error
-        progressed, self._progressed = self._progressed, False
+        progressed = self._progressed
+        self._progressed = False
         return progressed or self.waits_for is not None
 
     def is_running(self, name: str) -> bool:
@@ -219,7 +223,8 @@ class Supervisor:
                 self._progressed = True
 
     def _handle_exit(self, name: str, status: PeerStatus, now: float) -> None:
-        output, code = self._save_logs(name), status.exit_code
+        output = self._save_logs(name)
+        code = status.exit_code
         error = peer_error(name, status, output, str(self._job.directory / f"{name}.log"))
         local = not self._bootstrap.remote
         verdict = self._review(name) if self._review is not None else None
@@ -285,15 +290,18 @@ class Supervisor:
         running = {name for name, status in statuses.items() if status.state == "running"}
         roles = zip((self._workers, self._shards or self._workers), self.needed, strict=True)
         if not pending or all(len(running & names) >= count for names, count in roles):
-            self.waits_for, self._queued_since = None, None
+            self.waits_for = None
+            self._queued_since = None
             return
         blocked = [status.detail for status in pending if status.blocked]
         possible = len(self._job.commands) - len(self.gone) - len(blocked)
         if blocked and not self.run_started and possible < self._job.min_peers:
             raise NotReady(f"{self._job.config.on} cannot start the peers: {blocked[0]}")
         if self._queued_since is None:
-            self._queued_since, self._notice_at = now, now + FIRST_NOTICE_AFTER
-        config, waited = self._job.config, now - self._queued_since
+            self._queued_since = now
+            self._notice_at = now + FIRST_NOTICE_AFTER
+        config = self._job.config
+        waited = now - self._queued_since
         reasons = "; ".join(sorted({status.detail for status in pending if status.detail}))
         self.waits_for = f"{config.on} to start {pluralize(len(pending), 'peer')}" + (
             f" ({reasons})" if reasons else ""

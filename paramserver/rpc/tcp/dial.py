@@ -60,7 +60,8 @@ async def connect(
         VersionMismatch: The server uses another protocol version.
     """
     loop = asyncio.get_running_loop()
-    deadline, tried = loop.time() + timeout, accepted_secrets(secret)
+    deadline = loop.time() + timeout
+    tried = accepted_secrets(secret)
     routes = routes or Routes(secret)
     attempt = partial(
         _connect, address, identity, tls, idle_timeout, limits, checksum, traffic, routes

@@ -43,7 +43,8 @@ log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT = 0.5
 """Seconds to wait for buffered bytes to be sent when closing."""
-MIN_WATERMARK, MAX_WATERMARK = 64 << 10, 448 << 10
+MIN_WATERMARK = 64 << 10
+MAX_WATERMARK = 448 << 10
 """The range of the bytes of a large body that the kernel collects before it wakes the event loop."""
 MAX_PARTIAL_RECORD = 32 << 10
 """An upper bound on the bytes that TLS has taken from the socket, but cannot decrypt yet."""
@@ -179,7 +180,9 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         if self._sender is not None:
             self._sender.release_all()
             assert self._transport is not None
-            self._sender.output, self._tls = self._transport, None  # frees the TLS buffers
+            # frees the TLS buffers
+            self._sender.output = self._transport
+            self._tls = None
         if not self.ended.done():
             self.ended.set_result(None)
 
@@ -204,7 +207,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
         assert self._sender is not None
         assert self._tls is not None
         rest = self._tls.detach()
-        self._sender.output, self._tls = self._transport, None
+        self._sender.output = self._transport
+        self._tls = None
         self._receiver.get_buffer()[: len(rest)] = rest
         self._receiver.buffer_updated(len(rest))
 
@@ -318,7 +322,8 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
     def _tick(self) -> None:
         """Run one liveness check, and report the progress of a body being received."""
         assert self._sender is not None
-        received, self._received = self._received, 0
+        received = self._received
+        self._received = 0
         self._update_watermark()
         # A server may read no further request until its reply has been downloaded.
         is_downloading = self.is_client and received > 0 and self._receiver.arriving is not None

@@ -65,7 +65,9 @@ class Gateway:
     def __init__(
         self, secret: ClusterSecret, locate: Callable[[str], Awaitable[str | None]], timeout: float
     ) -> None:
-        self._secret, self._locate, self._timeout = secret, locate, timeout
+        self._secret = secret
+        self._locate = locate
+        self._timeout = timeout
         self._clients: dict[asyncio.Task[None], socket.socket] = {}
 
     def accept(self, request: Forward, client: socket.socket) -> None:
@@ -177,7 +179,8 @@ class Routes:
     """
 
     def __init__(self, secret: ClusterSecret, tunnel: str | None = None) -> None:
-        self._secret, self._tunnel = secret, tunnel
+        self._secret = secret
+        self._tunnel = tunnel
         self._was_direct: dict[str, bool] = {}
         self.gateway = tunnel
 
@@ -207,7 +210,8 @@ class Routes:
     async def _race(self, address: str, timeout: float) -> socket.socket:
         """Try both routes, as a firewall may drop packets silently, and take the first that works."""
         direct = asyncio.create_task(_connect_directly(address, timeout))
-        attempts, winner = [direct], None
+        attempts = [direct]
+        winner = None
         try:
             if address not in self._was_direct:
                 await asyncio.wait(attempts, timeout=min(HEAD_START, timeout / 2))

@@ -23,7 +23,8 @@ then awaited for `PONG_TIMEOUT_TICKS`.
 """
 PONG_TIMEOUT_TICKS = 3
 """Ticks to wait for the reply to a ping."""
-CLIENT_IDLE_TICKS, SERVER_IDLE_TICKS = 20, 25
+CLIENT_IDLE_TICKS = 20
+SERVER_IDLE_TICKS = 25
 """The number of ticks between pings on an idle connection, for the client and for the server.
 
 The intervals are long, so that a thousand idle connections cost little. The server waits longer, so
@@ -74,7 +75,8 @@ class Liveness:
             incomplete: A frame has been partially received.
             expecting: This end is waiting for a reply.
         """
-        was_idle, self._idle = self._idle, False
+        was_idle = self._idle
+        self._idle = False
         self._blocked_ticks = 0 if sent else self._blocked_ticks + 1
         if self._blocked_ticks >= WRITE_TIMEOUT_TICKS:
             return LivenessAction.WRITE_TIMEOUT

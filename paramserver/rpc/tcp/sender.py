@@ -121,7 +121,8 @@ class Sender:
                 ref = writer.share(pieces, offsets) or writer.put(pieces, length)
                 if ref is not None:
                     flags |= _SHARED_BODY
-                    pieces, length = [memoryview(ref)], len(ref)
+                    pieces = [memoryview(ref)]
+                    length = len(ref)
             covered = pieces if self.checksum and length else []
             if covered:
                 flags |= _CHECKED_BODY
@@ -154,7 +155,8 @@ class Sender:
 
     def made_progress(self) -> bool:
         """Return False if bytes are buffered and none was sent since the last call."""
-        sent, before = self.sent, self._sent_before
+        sent = self.sent
+        before = self._sent_before
         self._sent_before = sent
         return sent != before or not self.buffered
 

@@ -127,7 +127,8 @@ class Server:
         """
         found = set()
         for connection in self._connections:
-            name, grant = connection.remote.name, connection.remote.grant
+            name = connection.remote.name
+            grant = connection.remote.grant
             if name and connection.remote_fingerprints:
                 label = name if grant is None else f"{name} ({grant})"
                 found.add((label, *connection.remote_fingerprints))
@@ -235,7 +236,8 @@ class Server:
         self._timer = asyncio.get_running_loop().call_later(
             STALL_CHECK_INTERVAL, self._close_stalled
         )
-        before, self._arriving = self._arriving, {}
+        before = self._arriving
+        self._arriving = {}
         if not self._budget.shortfall and not self._readers.receive_budget.shortfall:
             return
         for connection in self._connections:

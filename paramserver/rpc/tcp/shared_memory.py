@@ -116,7 +116,8 @@ class ShmWriter:
         ref = b""
         for piece, offset in zip(pieces, offsets, strict=True):
             flag = self._mapping.find(b"\0", 0, MAX_REFERENCES)
-            self._memory[flag], self.references[flag] = 1, (offset, piece)
+            self._memory[flag] = 1
+            self.references[flag] = (offset, piece)
             ref += _SHM_REF.pack(flag, offset, len(piece))
         return ref
 
@@ -146,11 +147,14 @@ class ShmWriter:
         memory = self._memory
         held = self._held = [span for span in self._held if memory[span[0]]]
         needed = BLOCK_SIZE + -(-length // BLOCK_SIZE) * BLOCK_SIZE
-        start, before = MAX_REFERENCES, 0  # first fit: the gap, and the number of bodies before it
+        # first fit: the gap, and the number of bodies before it
+        start = MAX_REFERENCES
+        before = 0
         for first, end in held:
             if first - start >= needed:
                 break
-            start, before = end, before + 1
+            start = end
+            before = before + 1
         if start + needed > len(memory) or not self._allocate(start + needed):
             return None
         to = start + BLOCK_SIZE
@@ -226,7 +230,9 @@ class _Piece:
     __slots__ = ("_flag", "_process", "_segment", "view")
 
     def __init__(self, view: memoryview, segment: memoryview, flag: int) -> None:
-        self.view, self._flag, self._process = view, flag, os.getpid()
+        self.view = view
+        self._flag = flag
+        self._process = os.getpid()
         self._segment: memoryview | None = segment
 
     @property
@@ -236,7 +242,8 @@ class _Piece:
     def release(self) -> None:
         """Let the sender reuse the memory. In a forked child, this does nothing."""
         if self._segment is not None and self._process == os.getpid():
-            self._segment[self._flag], self._segment = 0, None
+            self._segment[self._flag] = 0
+            self._segment = None
 
     __del__ = release
 
@@ -245,7 +252,8 @@ class SharedBody(RequestBody):
     """A body in the sender's shared memory. If it has several pieces, its ``view`` is empty."""
 
     def __init__(self, pieces: Sequence[_Piece], *, by_reference: bool) -> None:
-        self._pieces, self.by_reference = pieces, by_reference
+        self._pieces = pieces
+        self.by_reference = by_reference
         self.views = [piece.view for piece in pieces]
         self.view = self.views[0] if len(pieces) == 1 else EMPTY_BODY
 
@@ -282,7 +290,9 @@ class ShmReader:
     """The mappings of the remote end's shared memory segment, and of its arena."""
 
     def __init__(self, process: int, segment: memoryview) -> None:
-        self._process, self._segment, self._arena = process, segment, EMPTY_BODY
+        self._process = process
+        self._segment = segment
+        self._arena = EMPTY_BODY
 
     @staticmethod
     def open(process: int, descriptor: int) -> ShmReader | None:
@@ -303,7 +313,8 @@ class ShmReader:
         """
         if not ref or len(ref) % _SHM_REF.size:
             raise BadMessage(f"a shared memory reference cannot have {len(ref)} bytes")
-        pieces, segment = [], self._segment
+        pieces = []
+        segment = self._segment
         for flag, start, length in _SHM_REF.iter_unpack(ref):
             view = (self._arena if flag < MAX_REFERENCES else segment)[start : start + length]
             max_size -= length

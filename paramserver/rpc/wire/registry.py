@@ -95,7 +95,8 @@ class _MessageKind:
 
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 
-FAILURE, PROGRESS = 5, 10
+FAILURE = 5
+PROGRESS = 10
 """The message kinds of the error reply and of the progress reply, which any request may receive."""
 
 TRANSPORT_KINDS = range(1, 64)
@@ -204,7 +205,8 @@ def _accept_lists(annotation: Any) -> Any:
                 )
             ),
         ]
-    origin, inner = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    inner = get_args(annotation)
     if not inner:
         return annotation
     if origin in (Union, UnionType):

@@ -43,11 +43,13 @@ MAX_LOOKAHEAD = 512
 """Maximum number of steps that are assigned ahead."""
 MAX_OPEN_EPOCHS = MAX_EVENTS // 2
 """Maximum number of epochs with assigned steps, so that one report cannot overflow the journal."""
-MIN_TAKEOVER_SECONDS, MIN_TAKEOVER_SPEEDUP = 0.5, 1.5
+MIN_TAKEOVER_SECONDS = 0.5
+MIN_TAKEOVER_SPEEDUP = 1.5
 """Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
 more seconds, and they would finish faster by this factor.
 """
-COLD_STEPS, MIN_COLD_TAKEOVER_SECONDS = 3, 3.0
+COLD_STEPS = 3
+MIN_COLD_TAKEOVER_SECONDS = 3.0
 """An attempt's first steps take several times as long, and its transfers are not measured yet. Between
 hosts, where those take much of a step, a takeover then needs this many seconds instead.
 """
@@ -66,7 +68,9 @@ class WindowAssignment:
 
     def uncovered(self) -> list[Span]:
         """Return the ranges of microbatches that no worker has."""
-        gaps, covered, count = [], 0, self.window.microbatches
+        gaps = []
+        covered = 0
+        count = self.window.microbatches
         spans = sorted((span.start, span.stop) for own in self.ranges.values() for span in own)
         for start, stop in [*spans, (count, count)]:
             if covered < start:
@@ -87,7 +91,8 @@ class WindowAssignment:
                 worker.plan += 1
                 worker.step = min(worker.step, self.window.step)  # it has yet to report these
             while count:
-                start, stop = gaps[0].start, min(gaps[0].start + count, gaps[0].stop)
+                start = gaps[0].start
+                stop = min(gaps[0].start + count, gaps[0].stop)
                 self.ranges.setdefault(worker.id, []).append(Span(start, stop))
                 gaps[:1] = [Span(stop, gaps[0].stop)] if stop < gaps[0].stop else []
                 count -= stop - start
@@ -163,7 +168,9 @@ class BspSteps:
             now: Current time in seconds.
             pace: A worker whose progress and speed show how many steps are needed.
         """
-        current, ahead, before = self.committed, 0, self.horizon
+        current = self.committed
+        ahead = 0
+        before = self.horizon
         if pace is not None:
             current = max(current, min(pace.step, self.committed + 1))
         # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
@@ -216,7 +223,8 @@ class BspSteps:
         """
         if not self.assignments:
             return self.epoch, self.position
-        spec, last = self.spec, self.assignments[-1].window
+        spec = self.spec
+        last = self.assignments[-1].window
         if last.stop < self.examples:
             return last.epoch, last.stop
         if self.file is not None:
@@ -237,7 +245,8 @@ class BspSteps:
         """Divide a window's unassigned microbatches among `candidates`, according to their speeds."""
         if candidates and (gaps := assignment.uncovered()):
             window = assignment.window
-            count, examples = sum(map(len, gaps)), window.stride / window.microbatches
+            count = sum(map(len, gaps))
+            examples = window.stride / window.microbatches
             assignment.distribute(gaps, candidates, planned_shares(candidates, count, examples))
 
     def measured(self, workers: Workers) -> list[Worker]:
@@ -381,7 +390,8 @@ class BspSteps:
         Raises:
             BadMessage: A step has no microbatch with that index and size.
         """
-        similar, sizes = range(0), tuple[int, ...]()
+        similar = range(0)
+        sizes = tuple[int, ...]()
         for step, index, examples, sums, weight in microbatches:
             if step < self.number:
                 continue
@@ -402,7 +412,8 @@ class BspSteps:
         if (item := self._assignment(step)) is None:
             return range(0), ()
         window = item.window
-        examples, count = len(window.minibatch(step)), window.microbatches
+        examples = len(window.minibatch(step))
+        count = window.microbatches
         last = window.end - 1  # only this step may be short
         return range(step, max(last, step + 1)), _part_sizes(examples, count, window.min_examples)
 
@@ -462,11 +473,13 @@ class BspSteps:
 
         The shards must have committed those steps, which must lie in one window.
         """
-        window, steps = self.assignments[0].window, range(self.number, self.number + count)
+        window = self.assignments[0].window
+        steps = range(self.number, self.number + count)
         reported = [self.results.pop(step, {}) for step in steps]
         results = [by_index[index] for by_index in reported for index in sorted(by_index)]
         start = window.minibatch(steps[0]).start
-        self.last_sums, self.last_stop = MetricSums(), window.minibatch(steps[-1]).stop
+        self.last_sums = MetricSums()
+        self.last_stop = window.minibatch(steps[-1]).stop
         self.last_sums.add(*results)
         self.epoch_sums.add(*results)
         statistics.count_steps(self.last_sums, self.last_stop - start, now, count)
@@ -484,7 +497,9 @@ class BspSteps:
             self.advance_minibatch()
             epoch_done = self.position == 0
         if epoch_done and self.file is not None:  # users count a file as a version, not as an epoch
-            statistics.last_epoch, self.epoch_sums, self.file = self.epoch_sums, MetricSums(), None
+            statistics.last_epoch = self.epoch_sums
+            self.epoch_sums = MetricSums()
+            self.file = None
         elif epoch_done:
             statistics.count_epoch(self.epoch_sums, journal, now)
             self.epoch_sums = MetricSums()

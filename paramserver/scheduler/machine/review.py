@@ -30,13 +30,16 @@ from paramserver.scheduler.machine.safeguard import review_safeguard
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
-MAX_INTERVAL, INTERVAL_FRACTION = 5.0, 0.1
+MAX_INTERVAL = 5.0
+INTERVAL_FRACTION = 0.1
 """Reviews run at intervals of `INTERVAL_FRACTION` of the training time so far, but at least
 every `MAX_INTERVAL` seconds.
 
 So a new run adapts quickly, and one that has trained for a while ignores a short disturbance.
 """
-MIN_OVERLOAD, FULL_OVERLOAD, MIN_REVIEWS = 0.05, 0.15, 3
+MIN_OVERLOAD = 0.05
+FULL_OVERLOAD = 0.15
+MIN_REVIEWS = 3
 """A worker is overloaded if it delays a step by the first fraction. A delay of the second fraction must
 last for `MIN_REVIEWS` reviews, and a smaller one for proportionally more. A review that finds the
 worker `CLEARLY_SLOWER` counts twice.

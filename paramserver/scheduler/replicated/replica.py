@@ -86,8 +86,10 @@ class RunReplica:
         The result is True if the batch was acknowledged, False if sending failed, and None if there was
         no batch.
         """
-        spec, replica = self.replicated.spec, self.replicated.replica
-        batch, successor = replica.next_batch(self._clock()), replica.position.successor
+        spec = self.replicated.spec
+        replica = self.replicated.replica
+        batch = replica.next_batch(self._clock())
+        successor = replica.position.successor
         if batch is None or successor is None:
             return None
         body = self._encode(batch)  # before any await: the next command changes the run
@@ -110,7 +112,9 @@ class RunReplica:
 
     @handles(ReplicateCommands)
     async def _receive(self, request: Request[ReplicateCommands]) -> Response:
-        message, spec, replica = request.message, self.replicated.spec, self.replicated.replica
+        message = request.message
+        spec = self.replicated.spec
+        replica = self.replicated.replica
         if request.attempt != spec.attempt:
             raise WrongAttempt(
                 f"run {message.run} is at attempt {spec.attempt}, not {request.attempt}",

@@ -94,7 +94,9 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 
 
-MIN_DIRECTIVE_DELAY, MAX_DIRECTIVE_DELAY, DIRECTIVE_DELAY_FRACTION = 0.1, 0.5, 0.5
+MIN_DIRECTIVE_DELAY = 0.1
+MAX_DIRECTIVE_DELAY = 0.5
+DIRECTIVE_DELAY_FRACTION = 0.5
 """Mere progress reaches the driver within this fraction of the training time so far, bounded by these
 seconds.
 
@@ -147,7 +149,9 @@ class SchedulerService:
         self._directed_seq = 0  # of the newest event in the last directive
         self._directed_news = 0, 0  # the result of `_news` for the last directive
         self._evictions = Evictions(replicated, pool, view, self.handle, self._tick_interval)
-        self._pool, self._address_of, self._unreachable_from = pool, address_of, unreachable_from
+        self._pool = pool
+        self._address_of = address_of
+        self._unreachable_from = unreachable_from
         self._disconnected: asyncio.Queue[PeerId] = asyncio.Queue()
         self._view = view
         self._probes = ShardProbes(pool, clock, spec.timeout)
@@ -266,7 +270,8 @@ class SchedulerService:
             NotReady: The request was not committed in time, so a failover could lose it.
             ParamserverError: The run rejected the request or evicted the worker.
         """
-        peer, committed = PeerId(query.worker, query.incarnation), False
+        peer = PeerId(query.worker, query.incarnation)
+        committed = False
 
         def submit(on_reply: Callable[[Reply], None]) -> None:
             def on_commit(reply: Reply) -> None:
@@ -529,7 +534,8 @@ class SchedulerService:
             # Progress that arrives in the second half of the delay is sent at once, while it is fresh.
             return has_changed() and (self._needs_driver() or self._clock() - asked >= delay / 2)
 
-        asked, delay = self._clock(), self._directive_delay() if query.after >= 0 else 0.0
+        asked = self._clock()
+        delay = self._directive_delay() if query.after >= 0 else 0.0
         if delay:
             await self._status_changes.until(is_due, delay)
         await self._status_changes.until(has_changed, self._max_wait - delay)

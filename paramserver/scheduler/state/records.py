@@ -184,7 +184,8 @@ class Curve:
             self.points.append(CurvePoint(examples, learning_rate, MetricSums()))
             self.in_last = 0
         last = self.points[-1]
-        last.examples, last.learning_rate = examples, learning_rate
+        last.examples = examples
+        last.learning_rate = learning_rate
         if not result.by_name.keys() <= self.names:
             # Short names come first, so that "accuracy" is preferred to the accuracy of each class.
             new = sorted((name for name in result.by_name if name not in self.names), key=len)
@@ -331,7 +332,9 @@ class Worker:
 
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""
-        self.last_seen, self.disconnected_at, self.suspected = now, None, False
+        self.last_seen = now
+        self.disconnected_at = None
+        self.suspected = False
 
 
 @dataclass(slots=True)
@@ -384,5 +387,6 @@ class Checkpoints:
 
     def record(self, number: int, directory: str | None, error: str | None) -> None:
         """Record that checkpoint `number` was written to `directory` or failed with `error`."""
-        self.number, self.error = number, error
+        self.number = number
+        self.error = error
         self.directory = directory if directory is not None else self.directory

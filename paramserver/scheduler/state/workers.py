@@ -188,7 +188,8 @@ class Workers:
         self.last_preparing = now
         self.preparing = self.live_preparations(now)
         state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
-        state.activity, state.last_seen = activity[:MAX_ACTIVITY_CHARS], now
+        state.activity = activity[:MAX_ACTIVITY_CHARS]
+        state.last_seen = now
         if (
             elapsed := now - state.first_seen
         ) >= state.notice_after and peer.name not in self.spares:
@@ -291,7 +292,8 @@ class Workers:
         interval = self.spec.heartbeat_interval
         grace = max(MIN_DISCONNECT_GRACE, DISCONNECT_GRACE_HEARTBEATS * interval)
         for peer, worker in list(self.active.items()):
-            closed, suspected = worker.disconnected_at, worker.suspected
+            closed = worker.disconnected_at
+            suspected = worker.suspected
             if closed is not None and now - closed > (0 if suspected else grace):
                 yield peer, f"connection closed {now - closed:.1f} s ago, no heartbeat since"
             elif now - worker.last_seen > (grace if suspected else self.heartbeat_timeout):
@@ -366,7 +368,8 @@ class Workers:
         """
         step = statistics.steps
         rate = learning_rate_key(pretraining=statistics.pretrained is not None)
-        name, message = stable_name(worker.id.name), f"{worker.id.name}: {reason}"
+        name = stable_name(worker.id.name)
+        message = f"{worker.id.name}: {reason}"
         others = [
             text
             for at_step, at_time, other, text in self.non_finite

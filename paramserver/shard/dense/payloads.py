@@ -37,7 +37,8 @@ class Payload(ABC):
     owns_total: ClassVar[bool] = False
 
     def __init__(self, table: ShardTable, slices: Sequence[Slice]) -> None:
-        self._table, self._slices = table, slices
+        self._table = table
+        self._slices = slices
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the operations that compute the new state from each slice's total.
@@ -79,9 +80,12 @@ class DenseWeights(Payload):
 
     def plan(self, totals: Sequence[SubtreeSum]) -> list[Op]:
         """Return the optimizer's operations."""
-        clip_norm, changes, ops = self._table.spec.optimizer.clip_norm, [], []
+        clip_norm = self._table.spec.optimizer.clip_norm
+        changes = []
+        ops = []
         for slice_, total, out in zip(self._slices, totals, self._outputs, strict=True):
-            sums, scale = slice_.sums, 1 / (total.weight or 1.0)
+            sums = slice_.sums
+            scale = 1 / (total.weight or 1.0)
             values, addend = [operand.values for operand in total.operands] or (total.values, None)
             assert values is not None
             change = Change(slice_, values, scale, total.norm, out, addend)
@@ -107,7 +111,8 @@ class DenseWeights(Payload):
         slice_ = change.slice
         checksum = Checksum((change.out, *(change.new_state or slice_.state)))
         pushes = sorted(total.encoded, key=lambda push: push[0].start)
-        sums, payload = [sum_ for sum_, _ in pushes], [p for sum_, p in pushes if not sum_.token]
+        sums = [sum_ for sum_, _ in pushes]
+        payload = [p for sum_, p in pushes if not sum_.token]
         if (
             sum([sum_.stop - sum_.start for sum_ in sums]) == len(total.span)
             and len(sums) <= MAX_ENCODED_PUSHES
@@ -117,7 +122,8 @@ class DenseWeights(Payload):
             self._replayed.append((change, sums, payload, checksum))
         elif slice_.state:
             summands = [(part, 1) for part in (change.gradient, change.addend) if part is not None]
-            change.gradient, change.addend = kept, None
+            change.gradient = kept
+            change.addend = None
             self._replayed.append((change, [], [kept], checksum))
             return [Sum(kept, summands, first=True)]
         return []

@@ -82,7 +82,9 @@ def accept_sums(
     payloads: list[Floats] = []
     if encoded and len(slices) == 1 and table.replays_steps(slices[0]):
         payloads = np.split(table.gradients.copy(np.frombuffer(encoded, np.float32)), len(spans))
-    start, stride, new = 0, sum([slice_.size for slice_ in slices]), []
+    start = 0
+    stride = sum([slice_.size for slice_ in slices])
+    new = []
     for at, (slice_, indices) in enumerate(zip(slices, missing, strict=True)):
         for i in indices:
             part = values[i * stride + start :][: slice_.size]
@@ -131,7 +133,8 @@ def _subtrees(table: ShardTable, message: PushSums) -> list[Span]:
     ascending order.
     """
     spans = [Span(subtree.start, subtree.stop) for subtree in message.subtrees]
-    end, count = 0, message.microbatches
+    end = 0
+    count = message.microbatches
     for span in spans:
         if span.stop > count:
             raise BadMessage(f"microbatch {span.stop - 1} is out of range: a step has {count}")
@@ -267,7 +270,8 @@ class StepWork(Work):
 
     def prepare(self) -> Job:
         """Return the job that adds the partial sums, and computes the update of each complete step."""
-        table, kinds = self.table, payloads_of(self.table.spec)
+        table = self.table
+        kinds = payloads_of(self.table.spec)
         closing = [*filter(table.holds, self._closing)]
         still_open = [slice_ for slice_ in self._open if not slice_.sums.closing]
         measuring = [*filter(table.holds, self._measuring)]

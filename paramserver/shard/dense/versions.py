@@ -61,7 +61,8 @@ def write_version(
         NotReady: The shards are shutting down, or this one is out of memory.
         Rejected: The version is not the next one.
     """
-    parts, start = [], 0
+    parts = []
+    start = 0
     for slice_ in slices:
         words = values[start : start + slice_.size]
         if find_nan(table.spec.layout, words, table.bounds[slice_.index]) is not None:

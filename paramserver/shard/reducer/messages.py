@@ -155,7 +155,8 @@ def frame(items: Iterable[bytes]) -> bytes:
 
 def unframe(data: bytes) -> list[bytes]:
     """Return the byte strings that `frame` has joined."""
-    items, start = [], 0
+    items = []
+    start = 0
     while (first := start + _LENGTH.size) <= len(data):
         start = first + _LENGTH.unpack_from(data, start)[0]
         items.append(data[first:start])

@@ -63,7 +63,9 @@ class Reducer:
     """
 
     def __init__(self, me: PeerId, *, memory: int, wait: float) -> None:
-        self._me, self._memory, self._wait = me, memory, wait
+        self._me = me
+        self._memory = memory
+        self._wait = wait
         self._served: dict[str, _Served] = {}
         self._bodies = HeldBodies()
         self._changes = Notifier()  # the topic is a chunk's number
@@ -97,7 +99,8 @@ class Reducer:
 
     def _term(self, request: Request[Contribute | RestoreTotal]) -> ChunkSum:
         """Return a request's body, which the caller must release."""
-        body, size = request.body, request.message.chunk.size
+        body = request.body
+        size = request.message.chunk.size
         if not body:
             return ChunkSum(None)
         codec = request.message.chunk.codec
@@ -118,7 +121,8 @@ class Reducer:
 
     @handles(Contribute)
     def _contribute(self, request: Request[Contribute]) -> Response:
-        message, reduction = request.message, self._reduction(request)
+        message = request.message
+        reduction = self._reduction(request)
         if not is_subtree(span := Span(message.start, message.stop), message.parts):
             raise BadMessage(f"{span} is not a subtree of {message.parts} parts")
         chunk = reduction.chunk(message.chunk, len(request.body))
@@ -133,7 +137,8 @@ class Reducer:
 
     @handles(RestoreTotal)
     def _restore(self, request: Request[RestoreTotal]) -> Response:
-        message, reduction = request.message, self._reduction(request)
+        message = request.message
+        reduction = self._reduction(request)
         chunk = reduction.chunk(message.chunk, len(request.body))
         if chunk is not None and chunk.total is None:
             term = self._term(request)
@@ -147,8 +152,10 @@ class Reducer:
 
     @handles(AwaitTotal)
     def _await_total(self, request: Request[AwaitTotal]) -> HandlerResult:
-        message, reduction = request.message, self._reduction(request)
-        ref, chunk = message.chunk, reduction.chunk(message.chunk, len(request.body))
+        message = request.message
+        reduction = self._reduction(request)
+        ref = message.chunk
+        chunk = reduction.chunk(message.chunk, len(request.body))
         if chunk is not None and chunk.total is None:
             if not ref.number:
                 reduction.record_label(ref, message.rank, message.label)

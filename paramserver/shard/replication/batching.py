@@ -109,9 +109,11 @@ class OutgoingBatch(NamedTuple):
         size = max(sum([array.nbytes for array in self.body]), self.decoded // 2)
         entries = len(self.message.dedup) + len(self.message.changes)
         if isinstance(step := self.message.update, StepUpdate):
-            size, entries = size * STEP_CHARGE, entries + len(step.encoded)
+            size = size * STEP_CHARGE
+            entries = entries + len(step.encoded)
         if self.rows is not None:
-            size, entries = size + self.rows.nbytes, entries + len(self.rows.inline)
+            size = size + self.rows.nbytes
+            entries = entries + len(self.rows.inline)
         return size, entries
 
 
@@ -174,13 +176,15 @@ def build_batches(
         if (issued := local.replica.next_batch(now)) is not None:
             batches.append(_build(local, issued, dedup if local.primary is not None else None))
             more_bytes, more_entries = batches[-1].charge()
-            size, entries = size + more_bytes, entries + more_entries
+            size = size + more_bytes
+            entries = entries + more_entries
     return batches
 
 
 def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -> OutgoingBatch:
     """Attach to a batch its only update, if the successor can replay that, or else what has changed."""
-    source, batch = local.state, _sendable(issued)
+    source = local.state
+    batch = _sendable(issued)
     if (last := _only_update(source, batch)) is not None:
         message = _to_message(local, batch, [], 0, source, None)._replace(update=last.update)
         decoded = source.weights.array.size * len(last.update.encoded)
@@ -188,7 +192,8 @@ def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -
         return OutgoingBatch(
             local, issued, message, body, local.primary, source.current, None, decoded
         )
-    body, entries = [], []
+    body = []
+    entries = []
     if (weights := source.current if _needs_weights(batch) else None) is not None:
         previous = source.previous[: _previous_needed(batch)]
         body = [weights.array, *source.share_state(), *(version.array for version in previous)]

@@ -31,7 +31,8 @@ from paramserver.shard.slice import DEMOTED, RETAINED_STEPS, LastUpdate, Slice, 
 from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
 
-SPARE_ARRAYS, SPARE_SIZE = 3 * STEP_LANES, 1 << 23
+SPARE_ARRAYS = 3 * STEP_LANES
+SPARE_SIZE = 1 << 23
 """A table's backups keep this many unused arrays, or this many elements if that is more.
 
 Each message in flight needs new weights and Adam state for one large slice, or for several small ones.
@@ -69,10 +70,12 @@ class ReplicatedTable:
         """For each successor, the number of consecutive transfers that failed midway."""
         self._states = state_count(entry.spec.optimizer.name)
         self._bounds = entry.spec.bounds
-        self._spec, self._memory = entry.spec, memory or RowMemory()
+        self._spec = entry.spec
+        self._memory = memory or RowMemory()
         self._widths = store_widths(entry.spec)
         self._table: Callable[[], ShardTable | None] = lambda: None
-        self._on_change, self._on_expiry = on_change, on_expiry
+        self._on_change = on_change
+        self._on_expiry = on_expiry
         self._clock = clock
         self._copies = ArrayPool(max(SPARE_ARRAYS, SPARE_SIZE // max(self._bounds[1], 1)))
         self.layout = ShardTable(name, entry.spec, entry.attempt)
@@ -179,7 +182,8 @@ class ReplicatedTable:
         updates. It cannot renew the lease, because B rejects batches of the old chain version. Later
         pulls at A therefore time out, and their clients find B in the newer map.
         """
-        now, valid = self._clock(), True
+        now = self._clock()
+        valid = True
         for slice_ in slices:
             local = self._primary(slice_)
             if not local.replica.has_read_lease(now):
@@ -216,7 +220,8 @@ class ReplicatedTable:
             BadMessage: A slice index, a change count, an update or the body size is inconsistent.
         """
         result: list[list[Floats]] = []
-        updated, (rest, *later) = [b.slice for b in batches if b.update is not None], body
+        updated = [b.slice for b in batches if b.update is not None]
+        rest, *later = body
 
         def take(size: int) -> Floats:
             nonlocal rest
@@ -242,7 +247,8 @@ class ReplicatedTable:
                 sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
             )
             if batch.update is not None:
-                size, arrays = payload_size(self.layout, batch, batch.update), 1
+                size = payload_size(self.layout, batch, batch.update)
+                arrays = 1
             result.append([take(size) for _ in range(arrays)])
             if (batch.rows is not None) != bool(self._widths and batch.arrays):
                 raise BadMessage(f"a batch has the wrong kind of payload for table {self.name!r}")
@@ -311,13 +317,15 @@ class ReplicatedTable:
             OutOfMemory: The rows could not be allocated, or would overfill a joining shard.
             Rejected: An earlier piece is missing.
         """
-        local, transfer = self._local(message.slice), (message.chain_version, message.transfer)
+        local = self._local(message.slice)
+        transfer = (message.chain_version, message.transfer)
         if message.chain_version != (known := local.replica.position.chain_version):
             raise Moved(
                 f"the chain of slice {self.name}/{message.slice} differs", chain_version=known
             )
         (block,) = self._read_pieces([message.piece], body)
-        rows, local.staged = self._staged(local, transfer, message.position), None
+        rows = self._staged(local, transfer, message.position)
+        local.staged = None
         self._add(local, rows, message.piece, block)
         local.staged = rows
 
@@ -328,7 +336,8 @@ class ReplicatedTable:
 
         The method raises `OutOfMemory` if this replica is joining its chain and has no room for them.
         """
-        memory, joining = self._memory, local.replica.position.role is ReplicaRole.JOINING
+        memory = self._memory
+        joining = local.replica.position.role is ReplicaRole.JOINING
         if joining and piece.update == SNAPSHOT_ROWS and memory.used + block.nbytes > memory.limit:
             # Replacing a failed replica must not exhaust the memory of the surviving shards.
             raise OutOfMemory(
@@ -339,7 +348,8 @@ class ReplicatedTable:
 
     def staged_for(self, batch: SliceBatch) -> IncomingRows | None:
         """Return the rows that were sent ahead of a batch, if there are any and all have arrived."""
-        local, rows = self.slices.get(batch.slice), batch.rows
+        local = self.slices.get(batch.slice)
+        rows = batch.rows
         if local is not None and rows is not None and rows.staged:
             with contextlib.suppress(Rejected):
                 return self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
@@ -429,10 +439,12 @@ class ReplicatedTable:
         if batch.update is not None and is_new:
             if replayed is None:
                 raise Rejected(f"slice {self.name}/{batch.slice} needs the result of its update")
-            successor, source = local.replica.position.successor, replayed.source
+            successor = local.replica.position.successor
+            source = replayed.source
             if successor is not None and (self.replays_on(successor) or not batch.step):
                 applied = LastUpdate(source.update, [*map(self._copies.copy, source.payload)])
-            batch, arrays = batch._replace(arrays=len(replayed.new)), replayed.new
+            batch = batch._replace(arrays=len(replayed.new))
+            arrays = replayed.new
         is_owned = shared or batch.update is not None
         replica = local.replica
         owned = arrays if is_owned else [*map(self._copies.copy, arrays)]

@@ -253,7 +253,8 @@ class Replicator:
         Returns True if the changes were acknowledged, False if the attempt failed, and None if there
         was nothing to send.
         """
-        loop, replicated = asyncio.get_running_loop(), self._tables.get(stream.table)
+        loop = asyncio.get_running_loop()
+        replicated = self._tables.get(stream.table)
         if replicated is None:
             return None
         started = loop.time()
@@ -315,7 +316,8 @@ class Replicator:
         link = ReplicationLink(
             stream.successor, ChainOwner("table", stream.table), stream.snapshots
         )
-        failures, progressed = replicated.failed_transfers, False
+        failures = replicated.failed_transfers
+        progressed = False
         commits_wait = not (stream.snapshots or stream.rounds)
 
         def on_progress(size: int) -> None:
@@ -326,7 +328,9 @@ class Replicator:
                 replicated.transferred += size
                 self._applier.published.notify(stream.table)
 
-        message, body, rows = ReplicateSlices(replicated.name, []), [], list[Piece]()
+        message = ReplicateSlices(replicated.name, [])
+        body = []
+        rows = list[Piece]()
         try:
             for outgoing in batches:
                 header: SliceBatch | None = outgoing.message
@@ -372,7 +376,8 @@ class Replicator:
         Returns the batch's message, updated to refer to these rows, or None if a request failed.
         """
         assert outgoing.rows is not None
-        batch, position = outgoing.batch, 0
+        batch = outgoing.batch
+        position = 0
         header = replicated.name, outgoing.local.index, batch.chain_version, batch.batch_seq
         async with aclosing(_pieces_ahead(outgoing.rows)) as pieces:
             async for piece, block in pieces:
@@ -491,7 +496,8 @@ class Replicator:
         return batch.rows is not None and (batch.rows.staged > 0 or self._applier.writes_rows)
 
     async def _receive_when_ready(self, request: Request[ReplicateSlices]) -> Response:
-        batches, wait = request.message.batches, LONG_POLL_FRACTION * self._timeout
+        batches = request.message.batches
+        wait = LONG_POLL_FRACTION * self._timeout
         revision = max([batch.chain_version for batch in batches])
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         if any(batch.prev_index is None for batch in batches):
@@ -512,8 +518,10 @@ class Replicator:
         Returns:
             Each replay, and whether its result is the same as the primary's.
         """
-        message, body = request.message, request.floats()
-        replicated, staging = self._replicated(request), self._store.staging.get(message.table)
+        message = request.message
+        body = request.floats()
+        replicated = self._replicated(request)
+        staging = self._store.staging.get(message.table)
         replays = replicated.plan_replays(message.batches, body, staging)
         matches = await self._applier.run_replay(
             replicated.layout, lambda *runners: [replay.run(*runners) for replay in replays]
@@ -537,7 +545,8 @@ class Replicator:
         This needs no read lease, because a backup holds only weights that a primary has produced, and a
         step's weights are the same on every replica.
         """
-        message, replicated = request.message, self._replicated(request)
+        message = request.message
+        replicated = self._replicated(request)
         await self._applier.published.until(
             lambda: all(replicated.backup_at(ref).step >= message.step for ref in message.slices),
             min(message.wait, LONG_POLL_FRACTION * self._timeout),
@@ -554,7 +563,8 @@ class Replicator:
 
     @handles(StageRows)
     async def _receive_ahead(self, request: Request[StageRows]) -> Response:
-        revision, wait = request.message.chain_version, LONG_POLL_FRACTION * self._timeout
+        revision = request.message.chain_version
+        wait = LONG_POLL_FRACTION * self._timeout
         await self._view.changes.until(lambda: self._view.map.revision >= revision, wait)
         self._replicated(request).stage(request.message, request.body)
         return Response(StageRowsReply())
@@ -577,7 +587,8 @@ class Replicator:
         self, request: Request[ReplicateSlices], replayed: Mapping[int, Replay], *, mismatched: bool
     ) -> HandlerResult:
         """Store a message's batches, and reply once the downstream replicas have them."""
-        message, replicated = request.message, self._replicated(request)
+        message = request.message
+        replicated = self._replicated(request)
         # Rows are copied anyway, and would only keep the sender's memory in use.
         kept = None if replicated.layout.spec.rows else request.retain_floats()
         shared = kept is not None
@@ -613,7 +624,8 @@ class Replicator:
         response = Response(ReplicateSlicesReply(acked, mismatched))  # `collect_acks` fills it
         if collect_acks():
             return response
-        published, wait = self._applier.published, LONG_POLL_FRACTION * self._timeout
+        published = self._applier.published
+        wait = LONG_POLL_FRACTION * self._timeout
         poll = LongPoll(request, collect_acks, published, wait, lambda: replicated.transferred)
         return DeferredResponse(poll, lambda _: response)
 

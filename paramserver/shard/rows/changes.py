@@ -6,7 +6,8 @@ import numpy as np
 
 from paramserver.config import Keys
 
-MAX_RECENT_KEYS, MAX_RECENT_UPDATES = 1 << 15, 256
+MAX_RECENT_KEYS = 1 << 15
+MAX_RECENT_UPDATES = 256
 """How many keys, or updates, are collected before their duplicates are removed; about 1 ms of work."""
 
 
@@ -35,9 +36,11 @@ class ChangedKeys:
                 return
             keys = sort_distinct(np.concatenate(self._recent))
             if len(keys) < MAX_RECENT_KEYS // 2:
-                self._recent, self._recent_count = [keys], len(keys)
+                self._recent = [keys]
+                self._recent_count = len(keys)
                 return
-            self._recent, self._recent_count = [], 0
+            self._recent = []
+            self._recent_count = 0
         self._settled.append(keys)
         self.settled += len(keys)
 

@@ -52,14 +52,16 @@ def parse_push(
         NonFinite: The gradient of a row contains NaN or infinity.
     """
     shapes = [shape for own in counts for shape in zip(own, _dims(table, own), strict=True)]
-    blocks, tables = read_blocks(body, shapes), len(table.spec.rows)
+    blocks = read_blocks(body, shapes)
+    tables = len(table.spec.rows)
     checked = [block.values for block in blocks]
     if sets_rows:
         checked = [values[~np.isnan(values).all(axis=1)] for values in checked]
     if not all(is_finite(values.reshape(-1)) for values in checked):
         table.rejected += 1
         raise NonFinite(f"a row pushed to table {table.name!r} contains NaN or infinity")
-    indices, total = [slice_.index for slice_ in slices], len(table.bounds) - 1
+    indices = [slice_.index for slice_ in slices]
+    total = len(table.bounds) - 1
     return [
         split_rows(blocks[at : at + tables], indices, total) for at in range(0, len(blocks), tables)
     ]
@@ -108,7 +110,8 @@ def pull(
         ShardFull: A worker's open step would add rows that do not fit.
     """
     versions = [slice_.version(message.step, uncommitted=uncommitted) for slice_ in slices]
-    body, new_bytes = [], 0
+    body = []
+    new_bytes = 0
     for index in [index for index, count in enumerate(message.counts) if count]:
         parts = [
             (slice_.rows, own[index].keys, version.n)

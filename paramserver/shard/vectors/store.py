@@ -14,11 +14,13 @@ from paramserver.errors import Rejected, StaleSequence
 from paramserver.rpc import Limits
 from paramserver.shard.replication.messages import VectorInfo, VectorsState
 
-WEIGHTS, GRADIENT = 0, 1
+WEIGHTS = 0
+GRADIENT = 1
 """Reserved vector IDs: the slice's weights, and the summed gradient of its last closed step."""
 MAX_VECTORS = 64
 """Maximum number of solver vectors per slice."""
-MAX_SLICE_BYTES, RESERVED_ARRAYS = Limits().body - (32 << 20), 4
+MAX_SLICE_BYTES = Limits().body - (32 << 20)
+RESERVED_ARRAYS = 4
 """Limits that keep a slice with all its vectors small enough to be replicated in one frame.
 
 ``MAX_SLICE_BYTES`` is the maximum size of all of a slice's arrays. It leaves 32 MiB of the frame for
@@ -82,7 +84,8 @@ class Vectors:
         if owner < self.owner:
             raise Rejected("a newer client has opened this table's vectors; only one may use them")
         if owner > self.owner:
-            self.owner, self.last_request = owner, 0
+            self.owner = owner
+            self.last_request = 0
             self._vectors = {i: v for i, v in self._vectors.items() if i == GRADIENT}
 
     def is_new(self, request: int) -> bool:
@@ -145,7 +148,8 @@ class Vectors:
         ``ranges`` holds the arrays of the vectors marked as included. The others must already be
         stored here.
         """
-        previous, received = self._vectors, iter(ranges)
+        previous = self._vectors
+        received = iter(ranges)
         self._vectors = {
             number: Vector(next(received) if included else previous[number].array, revision)
             for number, revision, included in state.vectors

@@ -148,7 +148,8 @@ class BlobClient:
                     # A driver listens on loopback by default, which is not a fault.
                     why = "the driver has no open port" if is_local(address) else error
                     log.info("fetching data through the scheduler's peer: %s", why)
-                self._direct, address = False, None
+                self._direct = False
+                address = None
         try:
             reply = await self.pool.request(
                 address or self.relay(),

@@ -111,7 +111,8 @@ class BlobServer:
 
         Failed requests are retried indefinitely, because the driver detects a lost run by other means.
         """
-        spec, backoff = self.spec, Backoff()
+        spec = self.spec
+        backoff = Backoff()
         while True:
             poll = AwaitWantedChunks(spec.name, [*self._uploading], self._progress)
             try:

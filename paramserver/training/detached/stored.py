@@ -238,7 +238,8 @@ class StoredRun:
     """One run's files in a cluster's storage. All methods block, and may raise `StorageFailed`."""
 
     def __init__(self, storage: Directory, name: str) -> None:
-        self._storage, self.name = storage, name
+        self._storage = storage
+        self.name = name
         self.checkpoints = CheckpointLog(storage.sub(self._key("checkpoints")))
 
     def log(self, state: RunState) -> RunLog:
@@ -285,7 +286,8 @@ class StoredRun:
             UnsupportedFormat: A newer release has written the state.
         """
         tenure = tenure if tenure is not None else self._last_in("states")
-        key, damage = self._key("states", tenure), None
+        key = self._key("states", tenure)
+        damage = None
         for one in (key, key + COPY):
             if (content := self._storage.read(one, MAX_STATE_BYTES)) is None:
                 continue
@@ -345,7 +347,8 @@ class StoredRun:
         Raises:
             UserError: Another run of this name has not ended.
         """
-        (tenure, _), state = self.latest_tenure(), self.state()
+        tenure, _ = self.latest_tenure()
+        state = self.state()
         if state is not None and not state.ended:
             if state.submission != submission:  # or else the request was repeated
                 raise already_training(self.name)
@@ -391,7 +394,8 @@ class StoredRun:
         Raises:
             LockLost: It has been submitted again.
         """
-        inputs, marker = self._storage.list(self._key("inputs")), self._key("open", 0)
+        inputs = self._storage.list(self._key("inputs"))
+        marker = self._key("open", 0)
         self.check_tenure(tenure)
         self._storage.delete([*inputs, self._key("stop"), marker + COPY, marker])
 

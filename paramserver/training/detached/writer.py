@@ -103,7 +103,9 @@ class RunWriter:
     """
 
     def __init__(self, stored: StoredRun, state: RunState, directory: Path) -> None:
-        self.stored, self.state, self.directory = stored, state, directory
+        self.stored = stored
+        self.state = state
+        self.directory = directory
         self.transferred = 0
         self.log = stored.log(state)
         self.returned: Mapping[str, tuple[Part, ...]] = {}
@@ -297,7 +299,8 @@ class StoredDriver:
             LockLost: Another driver has taken over.
             ParamserverError: The storage failed.
         """
-        writer, result = self.writer, self.result
+        writer = self.writer
+        result = self.result
         await self._call(writer.restore)
         training = asyncio.ensure_future(train())
         try:
@@ -308,7 +311,8 @@ class StoredDriver:
                 training.exception()  # or asyncio logs it if the storage has raised an error too
         code = result.exit_code if result.status == "failed" else 0
         if training.cancelled():
-            result.status, code = "stopped", 0
+            result.status = "stopped"
+            code = 0
         elif isinstance(error := training.exception(), ParamserverError):
             if isinstance(error, LockLost):
                 raise error
@@ -374,14 +378,16 @@ class StoredDriver:
             TryAgain: It hangs. The tenure must end, because its write might still arrive.
         """
         loop = asyncio.get_running_loop()
-        future, seen = loop.run_in_executor(None, call), self.writer.transferred
+        future = loop.run_in_executor(None, call)
+        seen = self.writer.transferred
         clock = PauseAwareClock(loop.time(), 2 * SYNC_INTERVAL)
         since = clock.read(loop.time())
         try:
             while not (await asyncio.wait({future}, timeout=SYNC_INTERVAL))[0]:
                 now = clock.read(loop.time())
                 if self.writer.transferred != seen:
-                    seen, since = self.writer.transferred, now
+                    seen = self.writer.transferred
+                    since = now
                 if now - since > STALL_TIMEOUT:
                     raise TryAgain(f"cluster.storage did not respond for {STALL_TIMEOUT:g} s")
             return future.result()

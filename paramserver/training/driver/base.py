@@ -100,11 +100,14 @@ class BaseDriver(ABC):
         listener: StateListener,
         poll_peers: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.plan, self.output = replace(plan, log=plan.log or RunLog(open_log(output))), output
+        self.plan = replace(plan, log=plan.log or RunLog(open_log(output)))
+        self.output = output
         self.started = False
         self.expected_hosts = 1
         self._spec = spec.model_copy(update={"driver": tuple(peer.me)})
-        self._peer, self._listener, self._poll_peers = peer, listener, poll_peers
+        self._peer = peer
+        self._listener = listener
+        self._poll_peers = poll_peers
         kinds = plan.resume.checkpoint.run.get("kinds", ()) if plan.resume is not None else ()
         self._device_kinds = frozenset(kinds)
         self._submitted_minimums = (spec.min_workers, spec.min_shards)
@@ -176,7 +179,8 @@ class BaseDriver(ABC):
 
     def _behind_others(self) -> str | None:
         """Describe what this run waits for if other runs are holding it up; otherwise return None."""
-        cluster_map, name = self._peer.view.map, self._spec.name
+        cluster_map = self._peer.view.map
+        name = self._spec.name
         if name in cluster_map.runs:
             return STARVED if cluster_map.runs[name].starved else None
         if (queued := cluster_map.queued(name)) is not None:
@@ -186,7 +190,8 @@ class BaseDriver(ABC):
 
     def _announce_wait(self) -> None:
         """Tell the user each new reason for which this run waits for other runs."""
-        reason, last = self._behind_others(), self._announced_wait
+        reason = self._behind_others()
+        last = self._announced_wait
         self._announced_wait = reason
         if reason not in (None, last):
             state = "paused" if self._is_starved else "queued"
@@ -202,7 +207,8 @@ class BaseDriver(ABC):
             return "an unreachable peer"
         if self.started:
             return None
-        spec, members = self._spec, self._peer.coordinator.members.current.values()
+        spec = self._spec
+        members = self._peer.coordinator.members.current.values()
         missing = missing_peers(members, spec.name, spec.task, spec.min_workers, spec.min_shards)
         return missing or "the cluster to start it"
 
@@ -273,7 +279,8 @@ class BaseDriver(ABC):
         Raises:
             UserError: Another live driver owns the run.
         """
-        records, name = self._peer.coordinator.records, self._spec.name
+        records = self._peer.coordinator.records
+        name = self._spec.name
         for remaining in reversed(range(MAX_SUBMISSIONS)):
             document, previous = await read_submitted(records, name)
             await wait_for_turn(self._peer, self._spec, previous)
@@ -318,7 +325,8 @@ class BaseDriver(ABC):
             LockLost: Another driver has taken the run over.
             SlicesLost: Late shards have brought back an earlier run with this name and attempt.
         """
-        spec, run = self._spec, self._peer.view.map.runs.get(self._spec.name)
+        spec = self._spec
+        run = self._peer.view.map.runs.get(self._spec.name)
         if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)
         is_same = run is not None and (run.attempt, run.tenure) == (spec.attempt, spec.tenure)
@@ -361,8 +369,11 @@ class BaseDriver(ABC):
         self, result: Result, saver: RunSaver, group: asyncio.TaskGroup
     ) -> RunDocument:
         """Execute the scheduler's directives until the run finishes; checkpoints run in ``group``."""
-        name, timeout, pool = self._spec.name, self._spec.timeout, self._peer.pool
-        revision, stop_sent = -1, False
+        name = self._spec.name
+        timeout = self._spec.timeout
+        pool = self._peer.pool
+        revision = -1
+        stop_sent = False
         failing_since: float | None = None
         while True:
             if self._poll_peers():
@@ -443,7 +454,9 @@ class BaseDriver(ABC):
         queued run whose configuration was lost, and withdraws a queued run whose driver was
         unreachable.
         """
-        coordinator, view, spec = self._peer.coordinator, self._peer.view, self._spec
+        coordinator = self._peer.coordinator
+        view = self._peer.view
+        spec = self._spec
         placed = view.map.has_run(spec.name, spec.attempt)
         dropped = not self.started and not placed and view.map.queued(spec.name) is None
         flagged = placed and view.map.runs[spec.name].config_lost
@@ -504,7 +517,8 @@ class BaseDriver(ABC):
         Raises:
             TryAgain: Requests have failed for longer than `_patience`, without a sign of overload.
         """
-        spec, now = self._spec, self._clock.read(self._loop.time())
+        spec = self._spec
+        now = self._clock.read(self._loop.time())
         since = since if since is not None else now
         if self._behind_others() is not None and not self._is_starved:
             return now
@@ -553,7 +567,9 @@ class BaseDriver(ABC):
             self._stop_timeout.reschedule(None)
         if self._warned_unreachable:
             log.warning("run %s is reachable again", self._spec.name)
-        self.started, self._unreachable, self._warned_unreachable = True, False, False
+        self.started = True
+        self._unreachable = False
+        self._warned_unreachable = False
 
     async def _withdraw(self) -> None:
         """Remove the run from the cluster, so that the shards free its slices."""

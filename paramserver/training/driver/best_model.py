@@ -86,7 +86,8 @@ def restore_best(checkpoint: Checkpoint, directory: Path) -> None:
 
     A best model that is damaged, or that an abandoned attempt has left, is renamed rather than deleted.
     """
-    validation, target = checkpoint.run["early_stopping"]["best"], directory / BEST_FILE
+    validation = checkpoint.run["early_stopping"]["best"]
+    target = directory / BEST_FILE
     digest = checkpoint.manifest.opaque.get(BEST_FILE)
 
     def matches(model: Path) -> bool:

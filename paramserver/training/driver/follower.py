@@ -75,9 +75,14 @@ class Follower:
     ) -> None:
         if plan.feed is None or plan.log is None:
             raise UserError(f"run {spec.name} follows files: resume it with `paramserver train`")
-        self._plan, self._feed, self._log = plan, plan.feed, plan.log
-        self._spec, self._peer, self._output = spec, peer, output
-        self._saver, self._fetch_payloads = saver, fetch_payloads
+        self._plan = plan
+        self._feed = plan.feed
+        self._log = plan.log
+        self._spec = spec
+        self._peer = peer
+        self._output = output
+        self._saver = saver
+        self._fetch_payloads = fetch_payloads
         start = plan.resume.checkpoint if plan.resume is not None else None
         self.newest = start if start is not None and start.version is not None else None
         self.committing = asyncio.Lock()
@@ -163,7 +168,8 @@ class Follower:
         if self._plan.upload is not None:  # the old result there would make the run seem stopped
             await self._retry(partial(self._blocking, self._plan.upload))
         _, head = await self._retry(partial(self._blocking, self._log.take_over))
-        last, own = head and head.version, start.version
+        last = head and head.version
+        own = start.version
         if last and own and last.restored_from and last.number > own.number and not start.is_named:
             raise TryAgain(
                 f"run {self._spec.name} was rolled back while it started: resume it again"
@@ -233,7 +239,8 @@ class Follower:
         A follow run outlasts an outage of its files or its output, and loses nothing by waiting. If the
         cluster is what fails, the driver cancels this call after ``recovery_timeout``.
         """
-        backoff, failures = Backoff(POLL_INTERVAL, self._spec.timeout), 0
+        backoff = Backoff(POLL_INTERVAL, self._spec.timeout)
+        failures = 0
         while True:
             try:
                 return await work()
@@ -249,7 +256,8 @@ class Follower:
         """Tell the scheduler the newest version and the feed's problems, if they have changed."""
         done = None
         if self.newest is not None and (version := self.newest.version) is not None:
-            name, path = version.file and escape_controls(version.file), self.newest.directory
+            name = version.file and escape_controls(version.file)
+            path = self.newest.directory
             done = VersionDone(
                 version.number, name, version.score, version.restored_from, str(path.absolute())
             )
@@ -268,7 +276,9 @@ class Follower:
 
     async def _send(self, message: StartFilePass | FeedStatus) -> None:
         """Send a request to the scheduler, through failovers. The driver bounds the wait."""
-        peer, spec, backoff = self._peer, self._spec, Backoff()
+        peer = self._peer
+        spec = self._spec
+        backoff = Backoff()
         while True:
             try:
                 await peer.pool.request(peer.runs.address(spec.name), message, timeout=spec.timeout)

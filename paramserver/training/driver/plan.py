@@ -208,9 +208,11 @@ class BasePlan(ABC, Generic[S_co]):
         ``options`` are appended and take precedence.
         """
         has_written = self.log is not None and self.log.newest is not None
-        location, overrides = ["--resume", self.url or str(output)], tuple[str, ...]()
+        location = ["--resume", self.url or str(output)]
+        overrides = tuple[str, ...]()
         if self.resume is not None and not has_written:
-            checkpoint, overrides = self.resume.checkpoint, self.resume.overrides
+            checkpoint = self.resume.checkpoint
+            overrides = self.resume.overrides
             source = run_location(checkpoint.directory)
             location = ["--resume", str(checkpoint.directory if checkpoint.is_named else source)]
             location += ["--output", str(self.url)] if self.url not in (None, str(source)) else []

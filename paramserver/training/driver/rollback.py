@@ -42,7 +42,8 @@ from paramserver.training.driver.directory import RunDirectory, is_locked
 from paramserver.training.result import RESULT_FILE, Result
 
 FORMAT = StoredFormat("paramserver-rollback", version=1, oldest=1)
-REQUEST_FILE, ANSWER_FILE = "rollback-request.json", "rollback-answer.json"
+REQUEST_FILE = "rollback-request.json"
+ANSWER_FILE = "rollback-answer.json"
 
 Rewind = Callable[[int, Sequence[str]], None]
 """A function that prepares a follow run to learn files again after a rollback; see
@@ -92,7 +93,8 @@ def roll_back(
     log = RunLog(open_log(run))
     directory = log.checkpoints.directory
     request = request_rollback(directory, to, exclude)
-    deadline, backoff = time.monotonic() + timeout, Backoff()
+    deadline = time.monotonic() + timeout
+    backoff = Backoff()
     while True:
         with _locked_if_stopped(run) as is_stopped:
             if is_stopped:
@@ -235,7 +237,8 @@ def _locked_if_stopped(run: Path) -> Iterator[bool]:
 
 def _replace_outcome(run: Path, export: Export, version: Checkpoint) -> None:
     """Make the model file and the result of a stopped run those of ``version``."""
-    store, is_remote = open_directory(run, needs_links=False), isinstance(run, ObjectUrl)
+    store = open_directory(run, needs_links=False)
+    is_remote = isinstance(run, ObjectUrl)
     with tempfile.TemporaryDirectory() as scratch:
         model = (Path(scratch) if is_remote else run) / MODEL_FILE
         export(version, model)

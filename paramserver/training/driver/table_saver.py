@@ -197,14 +197,16 @@ class TableSaver(RunSaver):
                 folder.rmdir()
 
     async def _check_divergence(self, checkpoint: Checkpoint) -> None:
-        task, table = self._plan.task, self._spec.table
+        task = self._plan.task
+        table = self._spec.table
         if table.size > MAX_PROBED_PARAMETERS:
             return
         with self._checkpointer.new_export() as export:
             await self._checkpointer.export_checkpoint(checkpoint, export, rows=False)
             weights = export.weights()
         if table.rows and isinstance(task, SparseTask):
-            rows, call = RowFetcher(table, self._client), RowCall(None, training=False)
+            rows = RowFetcher(table, self._client)
+            call = RowCall(None, training=False)
             probe = partial(task.has_diverged_with_rows, weights, rows)
             has_diverged = await rows.serve(call, probe, None)
         else:
@@ -276,7 +278,8 @@ class TableSaver(RunSaver):
 
     async def _report_download(self, pass_id: int) -> None:
         """Ask the scheduler to keep training paused for as long as a slow download progresses."""
-        pool, message = self._peer.pool, BestModelSaved(self._spec.name, pass_id, in_progress=True)
+        pool = self._peer.pool
+        message = BestModelSaved(self._spec.name, pass_id, in_progress=True)
         # Rows take long enough for a failover to interrupt them, and for their file to sync slowly.
         patience = self._spec.recovery_timeout if self._spec.table.rows else 0.0
         progressed = self._loop.time()

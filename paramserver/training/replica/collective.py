@@ -73,7 +73,8 @@ A = TypeVar("A")
 Body = list[Buffer] | Callable[[], list[Buffer]]
 """A request's body, or a function that encodes it when its turn comes."""
 
-MAX_UPLOADS, MAX_POLLS = 4, 64
+MAX_UPLOADS = 4
+MAX_POLLS = 64
 """The most chunks of a collective that are being sent at once, and that are awaited at once. A poll
 queues behind the uploads on its connection, so their limit keeps the other direction busy. With more
 hosts than that, a worker sends a chunk for each, or else the links of the others would be idle.
@@ -155,11 +156,13 @@ class Collective:
     ) -> None:
         lossy = session.spec.compression if residual is not None else None
         self._codec = Codec(lossy.codec, lossy.density) if lossy else None
-        self._residual, self._shares = residual, shares
+        self._residual = residual
+        self._shares = shares
         self._session = session
         self._plan = plan
         self._call = call
-        self._rank, self._live = plan.members.index(session.me), session.live(plan)
+        self._rank = plan.members.index(session.me)
+        self._live = session.live(plan)
         self._is_alone = len(self._live) == 1
         self._previous = None if self._is_alone else previous
         self._hosts: int = len(plan.members)
@@ -202,7 +205,8 @@ class Collective:
             UserError: The oldest worker has begun a different collective, or the parts are too large.
             ParamserverError: See `ScriptReplica`.
         """
-        session, layout = self._session, self._layout
+        session = self._session
+        layout = self._layout
         session.set_activity("ending" if self._call.label == END_LABEL else "waiting")
         try:
             await session.until(lambda: self._result or self._unassigned())
@@ -214,7 +218,8 @@ class Collective:
             result = self._result
             self._result = result._replace(arrays=())  # so that the script can free them
             return result
-        self._subtree, self._arrays = self._unassigned(), {}
+        self._subtree = self._unassigned()
+        self._arrays = {}
         self._weighting = None
         self._missing = [len(pieces) for pieces in layout.pieces]
         session.set_activity("computing")
@@ -289,7 +294,8 @@ class Collective:
         ``parts`` has the bytes to share for each of its parts, such as a microbatch's metrics, and
         ``examples`` is the number of examples computed. Arrays that were not sent count as zeros.
         """
-        subtree, indices = self._subtree, range(len(self._call.sizes))
+        subtree = self._subtree
+        indices = range(len(self._call.sizes))
         if subtree is None or len(parts) != len(subtree):
             raise ValueError(f"{len(parts)} parts do not finish the subtree {subtree}")
         for index in indices:
@@ -307,7 +313,8 @@ class Collective:
         elif self._result is None:
             self._contribute(0, [frame(parts)])
         self._computed.update(range(subtree.start, subtree.stop))
-        self._subtree, self._arrays = None, {}
+        self._subtree = None
+        self._arrays = {}
         self._session.set_activity("script", examples)
 
     # The reducers' side
@@ -396,7 +403,9 @@ class Collective:
         self._uploads.append(self._session.spawn(upload()))
 
     async def _await_total(self, chunk: int) -> None:
-        call, session, span = self._call, self._session, self._layout.chunks[chunk]
+        call = self._call
+        session = self._session
+        span = self._layout.chunks[chunk]
         window = self._window
         into = bytes_of(window.room(chunk))
         label = ""
@@ -498,7 +507,9 @@ class Collective:
         into: memoryview | None = None,
     ) -> A:
         """Send a request to a chunk's reducer, and retry for up to ``recovery_timeout`` seconds."""
-        session, spec, backoff = self._session, self._session.spec, Backoff()
+        session = self._session
+        spec = self._session.spec
+        backoff = Backoff()
         address = reducer_of(self._layout.turns[ref.number], self._addresses)
         clock: PauseAwareClock | None = None
         try:

@@ -20,7 +20,8 @@ from paramserver.shard.reducer.messages import MAX_CHUNK_SIZE, FloatType
 
 CHUNK_OVERHEAD = 1 << 17
 """The fixed cost of one more chunk, as the elements that take as long to transfer and add."""
-USUAL_CHUNK_SIZE, CHUNKS_PER_WORKER = 1 << 19, 5
+USUAL_CHUNK_SIZE = 1 << 19
+CHUNKS_PER_WORKER = 5
 """Chunks exceed this many elements (2 MiB) only if there are this many of them for each worker."""
 NEGLIGIBLE_SHARE = 1 / 16
 """A chunk with at most this fraction of a host's share of the bytes is not cut to even out the load."""
@@ -166,7 +167,8 @@ def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) 
 
 def _deal(parts: Sequence[int], shares: Sequence[int]) -> dict[int, Sequence[int]]:
     """Divide parts in proportion to shares. Large shares come first, which needs fewer subtrees."""
-    order, total = sorted(range(len(shares)), key=lambda rank: -shares[rank]), sum(shares)
+    order = sorted(range(len(shares)), key=lambda rank: -shares[rank])
+    total = sum(shares)
     ends = accumulate((shares[rank] for rank in order), initial=0)
     edges = pairwise(-(-end * len(parts) // total) for end in ends)
     return {rank: parts[start:stop] for rank, (start, stop) in zip(order, edges, strict=True)}

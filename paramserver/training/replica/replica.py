@@ -100,9 +100,12 @@ class ScriptReplica:
         self._buffer = aligned(0)
         self._residuals: dict[tuple[str, tuple[int, ...]], Floats] = {}  # the last used is last
         self._logged: dict[str, float] = {}
-        self._purpose, self._leaving = _Purpose(), False
+        self._purpose = _Purpose()
+        self._leaving = False
         self._publishing: asyncio.Task[None] | None = None
-        self._checkpoint, self._retry_at = 0, 0.0  # the last requested checkpoint that was saved
+        # the last requested checkpoint that was saved
+        self._checkpoint = 0
+        self._retry_at = 0.0
         self._is_admitting = False  # from a boundary that admits workers until the next collective
         self._declined = 0  # the generation of the last plan whose request to restart was declined
         self._was_main = False  # at the last boundary, or at the end of a later step
@@ -218,7 +221,8 @@ class ScriptReplica:
 
         Call this before the collective begins, to prefetch the data of those microbatches.
         """
-        rank, live = self._plan.members.index(self._session.me), self._session.live(self._plan)
+        rank = self._plan.members.index(self._session.me)
+        live = self._session.live(self._plan)
         return parts_of(rank, self._shares(parts), live, parts)
 
     def confirm(self) -> None:
@@ -353,7 +357,8 @@ class ScriptReplica:
 
     def _departure(self, place: Place) -> Outcome | None:
         """Return how this worker must end at this boundary, or None if it goes on."""
-        session, latest = self._session, self._session.latest
+        session = self._session
+        latest = self._session.latest
         if place == "epoch_start" and (session.is_source or not latest.awaits_main):
             return None
         if session.state.stop and session.is_source:
@@ -411,7 +416,8 @@ class ScriptReplica:
 
     def _adopt(self) -> ReplicaPlan | None:
         """Adopt the plan that the workers have agreed on, and return it if it has new members."""
-        session, old = self._session, self._plan
+        session = self._session
+        old = self._plan
         plan = self._agreed_plan()
         # After a collective, every joiner has its state. Without one, the plan changes only if they
         # are all gone.
@@ -420,7 +426,8 @@ class ScriptReplica:
         if plan.generation == old.generation:
             return None
         self._plan = self._offered = plan
-        self._count, session.generation = 0, plan.generation
+        self._count = 0
+        session.generation = plan.generation
         session.source = plan.source
         self.main_role.adopt(plan)
         session.report_soon()
@@ -562,7 +569,8 @@ class ScriptReplica:
         session.changes.notify()
 
     async def _say_goodbye(self, outcome: Outcome) -> None:
-        name, session = self.spec.name, self._session
+        name = self.spec.name
+        session = self._session
         reason: ParamserverError = RunEnded(f"run {name} is {outcome}", status=outcome)
         if outcome == "left":
             reason = RunEnded(f"{session.me.name} has left run {name}", status=outcome)
@@ -596,7 +604,9 @@ class ScriptReplica:
             dtypes: The type of each array's total. By default, all are float32.
             exact: The number of arrays at the end that are never compressed.
         """
-        session, plan, previous = self._session, self._plan, self._current
+        session = self._session
+        plan = self._plan
+        previous = self._current
         if not 0 < parts <= MAX_PARTS:
             raise UserError(f"{label}: the workers cannot share {parts:,} parts")
         if previous is not None and previous.offered.generation > self._offered.generation:
@@ -605,7 +615,8 @@ class ScriptReplica:
         if size > self._buffer.size:
             self._buffer = aligned(size)
         # A joiner knows only the plan under which it starts, so the count restarts with each plan.
-        session.collective, self._count = (plan.generation << 32) + self._count, self._count + 1
+        session.collective = (plan.generation << 32) + self._count
+        self._count = self._count + 1
         self._is_admitting = False
         role = self.main_role.check_in(leaving=self._leaving)
         dtypes = dtypes or ["float32" for _ in sizes]
@@ -624,7 +635,8 @@ class ScriptReplica:
         self.main_role.receive(notes, self._agreed_plan().main)
 
     def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:
-        residuals, key = self._residuals, (stream, sizes)
+        residuals = self._residuals
+        key = (stream, sizes)
         if self.spec.compression is None or len(self._session.live(self._plan)) == 1:
             residuals.clear()
             return None
@@ -641,7 +653,8 @@ class ScriptReplica:
 
     def report_step(self, summary: StepSummary) -> None:
         """Report a step that has ended. All workers make the same reports."""
-        session, rate = self._session, summary.learning_rate
+        session = self._session
+        rate = summary.learning_rate
         self._report_logged()
         rate = float(rate) if rate is not None and 0 <= rate <= MAX_RATE else None
         record = ScriptRecord(

@@ -93,8 +93,10 @@ class ScriptRole:
         while not await self._changes.until(lambda: self._peer is not None, POLL_INTERVAL):
             pass
         assert self._peer is not None
-        peer, backoff = self._peer, Backoff()
-        me, self._joining = peer.me, True
+        peer = self._peer
+        backoff = Backoff()
+        me = peer.me
+        self._joining = True
         self._changes.notify()
         while True:
             spec = await self._next_attempt(peer)
@@ -112,7 +114,9 @@ class ScriptRole:
 
     async def _next_attempt(self, peer: PeerContext) -> ScriptRunSpec:
         """Wait until the cluster allots this worker to an attempt of its run that it can reach."""
-        name, limit, absent = str(self.scope.run), peer.config.cluster.recovery_timeout, 0.0
+        name = str(self.scope.run)
+        limit = peer.config.cluster.recovery_timeout
+        absent = 0.0
         while not self._leaving:
             if (entry := self._entry(peer)) and (
                 spec := await peer.runs.spec_as(entry, ScriptRunSpec)

@@ -59,13 +59,16 @@ class ReplicaRows:
 
     async def push_rows(self, step: int, rows: Rows) -> None:
         """Push the whole gradient of ``step``, and wait until all replicas of the table have it."""
-        router, sums = self._client.router, [PartialSum(Span(0, 1), 1, self._zeros, rows=rows)]
+        router = self._client.router
+        sums = [PartialSum(Span(0, 1), 1, self._zeros, rows=rows)]
         push = partial(StepPush, router, self._session.me, sums, step=step, microbatches=1)
         await self._retry(lambda: push(rows_checked=True).send(bounded=True))
 
     async def all_rows(self, step: int, table: int) -> RowBlock:
         """Return all keys and weights of a sparse table at the start of ``step``."""
-        cursor, keys, weights = RowCursor(self._client.router, table, step), [], []
+        cursor = RowCursor(self._client.router, table, step)
+        keys = []
+        weights = []
         while not cursor.done:
             page, version = await self._retry(cursor.next_page)
             self._require_step(step, [version])
@@ -84,7 +87,9 @@ class ReplicaRows:
         loss. A worker waits longer, because giving up costs its state, and the slice may still return.
         """
         patience = 2 * self._session.spec.recovery_timeout + self._session.spec.timeout
-        session, backoff, result = self._session, Backoff(), list[T]()
+        session = self._session
+        backoff = Backoff()
+        result = list[T]()
 
         async def run() -> None:
             deadline = None

@@ -90,8 +90,12 @@ class Session:
         kind: str,
         standing: Standing,
     ) -> None:
-        self.peer, self.spec, self.me = peer, spec, me
-        self.changes, self.clock, self.meter = Notifier(), precise_clock(), SpeedMeter()
+        self.peer = peer
+        self.spec = spec
+        self.me = me
+        self.changes = Notifier()
+        self.clock = precise_clock()
+        self.meter = SpeedMeter()
         self.costs = StepCosts()
         self._speed: Speed | None = None  # as of the last microbatch
         self._has_stepped = False  # since the last report
@@ -119,9 +123,12 @@ class Session:
         host = peer.address.rpartition(":")[0]
         self._reporter = Reporter(spec, me, device, kind, data, peer.pool, address, host)
         self._activity: Activity = "script"
-        self._since, self._longest = self.clock(), 0.0
+        self._since = self.clock()
+        self._longest = 0.0
         self._longest_in_script = 0.0
-        self._examples, self._step_examples, self._step_seconds = 0, 0, 0.0
+        self._examples = 0
+        self._step_examples = 0
+        self._step_seconds = 0.0
         self._requested = self._flushed = 0
         self._wakeup = Notifier()
         self._goodbye: ParamserverError | None = None
@@ -236,7 +243,9 @@ class Session:
         self.changes.notify()
 
     async def _follow_plans(self) -> None:
-        peer, spec, backoff = self.peer, self.spec, Backoff()
+        peer = self.peer
+        spec = self.spec
+        backoff = Backoff()
         while peer.view.map.has_run(spec.name, spec.attempt):
             try:
                 state = await peer.pool.request(
@@ -266,9 +275,12 @@ class Session:
         """Record what the script does from now on, and the ``examples`` that it has just computed."""
         if activity == self._activity:
             return
-        now, pending = self.clock(), self._reporter.pending
-        seconds, before = now - self._since, self._activity
-        self._activity, self._since = activity, now
+        now = self.clock()
+        pending = self._reporter.pending
+        seconds = now - self._since
+        before = self._activity
+        self._activity = activity
+        self._since = now
         if before == "computing":
             pending.record_time(compute=seconds)
             self._longest = max(self._longest, seconds)
@@ -301,14 +313,16 @@ class Session:
         self._step_examples += examples
         self._step_seconds += seconds
         self._reporter.pending.record_time(compute=seconds)
-        self.step, now = step + 1, self.clock()
+        self.step = step + 1
+        now = self.clock()
         self.meter.start_microbatch(self._step_examples, 0, now - self._step_seconds)
         self.meter.end_microbatch(now, typical=True)
         self.costs.seconds -= seconds
         self.costs.end_step(now)
         self._has_stepped = True
         self._examples += self._step_examples
-        self._step_examples, self._step_seconds = 0, 0.0
+        self._step_examples = 0
+        self._step_seconds = 0.0
 
     def add_record(self, record: ScriptRecord) -> None:
         """Queue an event of the script, such as a finished step, for a report to the scheduler."""
@@ -401,7 +415,9 @@ class Session:
         return self.costs.add_to(self._speed)
 
     def _progress(self) -> ReplicaProgress:
-        now, news, self.news = self.clock(), self.news, {}
+        now = self.clock()
+        news = self.news
+        self.news = {}
         since, self._reporter.pending.transient_error = min(
             self.failing.values(), default=(now, None)
         )

@@ -138,7 +138,9 @@ class ComputeThread:
         """Switch the `Compute` of a follow run to a file, unless it has that file already."""
         if not self.has_data(data):
             self.drop_ahead()
-            self.data, self._has_data = data, False  # the call may fail, or be cancelled
+            # the call may fail, or be cancelled
+            self.data = data
+            self._has_data = False
             await self.run(cast(FollowCompute, self.compute).use_data, data)
             self._has_data = True
 
@@ -154,7 +156,8 @@ class ComputeThread:
         if self._rows is None:
             return None
         if self._ahead is not None and self._ahead[0] == examples:
-            (_, planning), self._ahead = self._ahead, None
+            _, planning = self._ahead
+            self._ahead = None
             call = await planning
         else:
             self.drop_ahead()
@@ -175,7 +178,8 @@ class ComputeThread:
     def drop_ahead(self) -> None:
         """Cancel the reading of row ids that `plan_ahead` started, and ignore any error from it."""
         if self._ahead is not None:
-            (_, planning), self._ahead = self._ahead, None
+            _, planning = self._ahead
+            self._ahead = None
             if not planning.cancel() and not planning.cancelled():
                 planning.exception()
 
@@ -183,7 +187,8 @@ class ComputeThread:
         """Ask the `Compute` for the row ids of some examples, and sort them, on the compute thread."""
         assert self._rows is not None
         split, epoch, span, step, info = examples
-        call, compute = RowCall(step, training=split == "train"), cast(SparseCompute, self.compute)
+        call = RowCall(step, training=split == "train")
+        compute = cast(SparseCompute, self.compute)
         if not self._has_reader:
             compute.use_rows(self._rows)
             self._has_reader = True

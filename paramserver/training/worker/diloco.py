@@ -150,7 +150,8 @@ class DilocoTrainer(Trainer):
         assert self.spec.diloco is not None
         self._settings = self.spec.diloco
         self._now = asyncio.get_running_loop().time
-        self._local, self._trained = aligned(self.spec.table.size), aligned(self.spec.table.size)
+        self._local = aligned(self.spec.table.size)
+        self._trained = aligned(self.spec.table.size)
         self._pushed = aligned(
             self.spec.table.size
         )  # the local weights at each fragment's last push
@@ -175,7 +176,8 @@ class DilocoTrainer(Trainer):
             ParamserverError: A pull, push or report failed; unsynchronized examples are trained again.
         """
         self.stopwatch.start()
-        bounds, count = self.spec.table.bounds, self.spec.table.slices
+        bounds = self.spec.table.bounds
+        count = self.spec.table.slices
         spans = Span(0, count).split(min(self._settings.fragments, count))
         fragments = [
             Fragment(range(s.start, s.stop), slice(bounds[s.start], bounds[s.stop])) for s in spans
@@ -217,7 +219,8 @@ class DilocoTrainer(Trainer):
             due = max(own_due, session.state.due)
             # A worker that is behind pushes every fragment that the others are waiting for.
             for sync in range(max(session.sync, due - len(session.fragments)) + 1, due + 1):
-                session.sync, session.steps = sync, 0
+                session.sync = sync
+                session.steps = 0
                 self._report_now.set()
                 await self._synchronize(session, sync, group)
                 if not self._settings.overlap:
@@ -233,7 +236,8 @@ class DilocoTrainer(Trainer):
         """
         work = session.ranges[0]
         count = max(min(most, MAX_STEPS_PER_CALL, int(CALL_SECONDS / self._step_seconds)), 1)
-        size, stop = work.batch_size, min(work.start + count * work.batch_size, work.stop)
+        size = work.batch_size
+        stop = min(work.start + count * work.batch_size, work.stop)
         batches = [Span(at, min(at + size, stop)) for at in range(work.start, stop, size)]
         started = self._now()
         # Schedules count the minibatches of all workers, so a recipe means the same on any cluster.
@@ -269,7 +273,8 @@ class DilocoTrainer(Trainer):
         """Start a fragment's exchange with the shards, once its previous one has ended."""
         fragment = session.fragment(sync)
         await self._wait_for(session, fragment)
-        examples, fragment.sent = session.trained - fragment.sent, session.trained
+        examples = session.trained - fragment.sent
+        fragment.sent = session.trained
         if examples:
             fragment.in_flight = True
             with self.stopwatch.measure("network"):
@@ -305,9 +310,11 @@ class DilocoTrainer(Trainer):
         def rules() -> RoundRules:
             assert session.state is not None
             workers = max(session.state.workers, 1)
-            quorum, grace = math.ceil(self._settings.quorum * workers), self._settings.grace
+            quorum = math.ceil(self._settings.quorum * workers)
+            grace = self._settings.grace
             if self._leaving:  # the others may not push this fragment before it has to be gone
-                quorum, grace = 1, min(grace, ASSIGNMENT_SECONDS)
+                quorum = 1
+                grace = min(grace, ASSIGNMENT_SECONDS)
             elif last:  # the others need up to two assignments to get to their last push
                 grace += 4 * ASSIGNMENT_SECONDS
             awaited = max(workers - session.state.stalled, quorum)
@@ -331,7 +338,8 @@ class DilocoTrainer(Trainer):
         if not last:
             session.closed = max(session.closed, sync)
             await self._pull(session, fragment.slices)
-        fragment.arrived, fragment.in_flight = not last, not last
+        fragment.arrived = not last
+        fragment.in_flight = not last
         self._changes.notify()
 
     async def _pull(self, session: _Session, slices: range) -> None:
@@ -354,7 +362,8 @@ class DilocoTrainer(Trainer):
             self._local[span] -= self._pushed[span]
             self._local[span] += session.shared.weights[span]
             # State stays between two valid values, so that a variance cannot become negative.
-            own, mean = self._local[state], session.shared.weights[state]
+            own = self._local[state]
+            mean = session.shared.weights[state]
             limits = np.minimum(own, mean), np.maximum(own, mean)
             np.clip(own - self._pushed[state] + mean, *limits, out=own)
 
@@ -430,7 +439,8 @@ class DilocoTrainer(Trainer):
                 continue
             assert isinstance(reply, SyncState)
             for assignment, epoch, start, stop in reply.assignments:
-                size, rate = reply.batch_size, reply.learning_rate
+                size = reply.batch_size
+                rate = reply.learning_rate
                 session.ranges.append(TrainRange(assignment, epoch, start, stop, size, 0, rate))
                 session.known = assignment
             session.state = reply

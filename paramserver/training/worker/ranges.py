@@ -147,7 +147,8 @@ class RangeTrainer(Trainer):
 
         The update is written to a buffer that no push in flight is reading.
         """
-        (work, span, step), prefetcher = minibatch, self.prefetcher
+        work, span, step = minibatch
+        prefetcher = self.prefetcher
         index = step % 2 if self._overlaps else 0
         if index not in self._buffers:
             self._buffers[index] = aligned(self.spec.table.size)
@@ -166,7 +167,8 @@ class RangeTrainer(Trainer):
             if self.spec.table.rows:
                 with self.stopwatch.measure("network"):
                     call = await self.thread.pull_rows(Examples("train", work.epoch, span, None))
-            weights, rate = prefetcher.weights(), work.learning_rate
+            weights = prefetcher.weights()
+            rate = work.learning_rate
             with self.stopwatch.measure("compute"):
                 result, rows = await self.thread.train(
                     weights, work.epoch, span, batches, updates, out, rate, call=call
@@ -184,7 +186,8 @@ class RangeTrainer(Trainer):
 
     async def _push(self, minibatch: Minibatch, update: Update) -> bool:
         """Push an update and add it to the pending report; return False if it was refused."""
-        reporter, span = self.reporter, minibatch.span
+        reporter = self.reporter
+        span = minibatch.span
         self._pushing = True
         try:
             with self.stopwatch.measure("network"):

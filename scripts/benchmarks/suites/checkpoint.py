@@ -23,7 +23,8 @@ INTERVALS = {"always": 0.001, "every-second": 1.0}
 
 ONE_DAY = 86400
 
-WIDTH, QUICK_WIDTH = 8912, 256
+WIDTH = 8912
+QUICK_WIDTH = 256
 """Two hidden layers of `WIDTH` units give a model of the digits 80 million parameters."""
 DRIVER_MEGABYTES = 200.0
 PERIODIC = Case("driver-memory/periodic", "MB", target=1.0)

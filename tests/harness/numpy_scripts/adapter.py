@@ -20,7 +20,8 @@ class Model:
     """Weights, and the gradient of the last step."""
 
     def __init__(self, size: int) -> None:
-        self.weights, self.gradient = np.zeros(size, np.float32), np.zeros(size, np.float32)
+        self.weights = np.zeros(size, np.float32)
+        self.gradient = np.zeros(size, np.float32)
 
 
 class _Numpy(Framework):

@@ -142,7 +142,8 @@ def _walk(
 
 def _options(annotation: Any) -> Iterator[Any]:
     """Yield the alternatives of a type, with each allowed constant as a `Literal` of its own."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
     if origin is Annotated:
         yield from _options(arguments[0])
     elif origin in (Union, UnionType):
@@ -157,7 +158,8 @@ def _options(annotation: Any) -> Iterator[Any]:
 
 
 def _name(option: Any) -> str:
-    origin, arguments = get_origin(option), get_args(option)
+    origin = get_origin(option)
+    arguments = get_args(option)
     if origin is Literal:
         return json.dumps(arguments[0])
     if _is_record(option):

@@ -22,7 +22,9 @@ from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
 MBIT = 1e6 / 8
-ETHERNET, WIFI, REMOTE = (0.0, 50 * MBIT), (0.003, 40 * MBIT), (0.025, 1000 * MBIT)
+ETHERNET = (0.0, 50 * MBIT)
+WIFI = (0.003, 40 * MBIT)
+REMOTE = (0.025, 1000 * MBIT)
 """One-way delay in seconds, and bytes per second."""
 TABLE = TableSpec(
     size=64 * 128,
@@ -34,7 +36,9 @@ RUN = TableRunSpec(
 )
 SETTLE_TIMEOUT = 25.0
 Roles = tuple[bool, bool]
-SHARD, WORKER, BOTH = (True, False), (False, True), (True, True)
+SHARD = (True, False)
+WORKER = (False, True)
+BOTH = (True, True)
 LARGE = TableSpec(size=1 << 18, optimizer=TABLE.optimizer, min_slice_bytes=1 << 17)
 SLOW = (0.003, 8 * MBIT)
 
@@ -105,10 +109,8 @@ class Lab:
         return set()
 
     async def create_table(self) -> None:
-        host, request = (
-            await self.cluster.host.running(),
-            CreateTable("t", TABLE.model_dump(mode="json")),
-        )
+        host = await self.cluster.host.running()
+        request = CreateTable("t", TABLE.model_dump(mode="json"))
         leader = host.coordinator.leader()
         assert leader is not None
         await host.pool.request(leader.address, request, timeout=10.0)
@@ -119,7 +121,8 @@ class Lab:
 
     async def settles_on(self, *peers: int, within: float = SETTLE_TIMEOUT) -> None:
         """Wait until exactly these peers have slices, and nothing has changed for two seconds."""
-        deadline, revision = self.loop.time() + within, 0
+        deadline = self.loop.time() + within
+        revision = 0
         while self.used != {*peers} or self.map.revision != revision:
             assert self.loop.time() < deadline, self.used
             revision = self.map.revision

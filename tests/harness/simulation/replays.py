@@ -38,7 +38,9 @@ class ReplayChecker:
     """
 
     def __init__(self, seed: int, fail: Callable[[str], None], events: Counter[str]) -> None:
-        self._rng, self._fail, self._events = Random(f"replays {seed}"), fail, events
+        self._rng = Random(f"replays {seed}")
+        self._fail = fail
+        self._events = events
         self._fault_rate = self._rng.choice(FAULT_RATES)
         self._spoiled: dict[int, Replay] = {}
         self._states: dict[tuple[str, int, int, int], set[bytes]] = {}
@@ -47,12 +49,11 @@ class ReplayChecker:
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         """Observe all steps, rounds, batches, and pulls from backups."""
-        finish_round, finish_step = RoundWork.finish, StepWork.finish
-        replay_all, receive, pull = (
-            Replicator._replay,
-            ReplicatedTable.receive,
-            StepPush._pull_backup,
-        )
+        finish_round = RoundWork.finish
+        finish_step = StepWork.finish
+        replay_all = Replicator._replay
+        receive = ReplicatedTable.receive
+        pull = StepPush._pull_backup
 
         def on_round(work: RoundWork, job: Job) -> None:
             finish_round(work, job)
@@ -116,7 +117,8 @@ class ReplayChecker:
             states.add(_bits(slice_))
 
     def _check_stored(self, table: ReplicatedTable, batch: SliceBatch) -> None:
-        local, update = table.slices[batch.slice], batch.update
+        local = table.slices[batch.slice]
+        update = batch.update
         states = self._states.get((table.name, table.attempt, batch.slice, local.backup.n), ())
         if not states and update is None:
             return  # initial or restored weights, or a table that has neither steps nor rounds

@@ -66,7 +66,8 @@ def files(directory: Path) -> list[str]:
 
 
 def prepared(**options: Any) -> Any:
-    accelerator, model = Accelerator(cpu=True, **options), mlp()
+    accelerator = Accelerator(cpu=True, **options)
+    model = mlp()
     return accelerator, *accelerator.prepare(model, SGD(model.parameters(), 0.1), loader())
 
 
@@ -213,7 +214,8 @@ def test_a_script_resumes_from_its_own_checkpoint(tmp_path: Path) -> None:
     def fit(done: int, group: SavingGroup) -> Any:
         torch.manual_seed(0)
         with new_script(group):
-            accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=2), mlp()
+            accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+            model = mlp()
             model, optimizer, data = accelerator.prepare(
                 model, SGD(model.parameters(), 0.1, 0.9), loader(shuffle=False)
             )

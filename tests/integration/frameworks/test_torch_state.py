@@ -19,7 +19,9 @@ from nodes.frameworks.torch.model_file import load_model
 from nodes.frameworks.torch.state import TORCH
 from paramserver.errors import UserError
 
-nn, optim, rates = torch.nn, torch.optim, torch.optim.lr_scheduler
+nn = torch.nn
+optim = torch.optim
+rates = torch.optim.lr_scheduler
 OPTIMIZERS = [
     name
     for name, value in vars(optim).items()
@@ -122,7 +124,8 @@ def test_frozen_parameters_are_only_compared_until_they_change(tmp_path: Path) -
     model = nn.Linear(300, 300)
     model.weight.requires_grad_(False)
     other = copy.deepcopy(model)
-    donor, joiner = registered(model), registered(other)
+    donor = registered(model)
+    joiner = registered(other)
     transfer(donor, joiner, tmp_path)
     assert (tmp_path / "state").stat().st_size < model.weight.nbytes
     other.weight.data += 1
@@ -146,7 +149,8 @@ def test_a_copy_of_the_model_from_the_loop_reaches_a_joiner(tmp_path: Path) -> N
         if joins:
             state.load(Snapshot(tmp_path / "state", TORCH), final=True)
         else:
-            own.best, own.view = copy.deepcopy(model), model.state_dict()
+            own.best = copy.deepcopy(model)
+            own.view = model.state_dict()
             model.weight.data += 1
             state.save(tmp_path / "state", None)
         own.view["weight"] *= 2

@@ -131,7 +131,8 @@ def test_resume_from_checkpoint_changes_no_bit_also_for_a_joiner(step: int, tmp_
         trainer.model.model.layers[0].self_attn.attention_dropout = 0.1
         return trainer
 
-    whole, group = alone(create), SavingGroup(tmp_path)
+    whole = alone(create)
+    group = SavingGroup(tmp_path)
     resumed = alone(create, group, resume_from_checkpoint=str(tmp_path / f"out/checkpoint-{step}"))
     assert_identical(
         [resumed["weights"], resumed["log"][:-1]], [whole["weights"], whole["log"][:-1]]
@@ -338,7 +339,8 @@ def test_sharding_is_refused(flag: str, name: str, tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_orphans")
 def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(tmp_path: Path) -> None:
-    gate, output = Gate(tmp_path / "gate", 7), tmp_path / "out"
+    gate = Gate(tmp_path / "gate", 7)
+    output = tmp_path / "out"
     options = ("--json", *THREADS, "--workers", "3", "--shards", "1", "--output", "run")
     with Running(
         "paramserver", "run", *options, cases.__file__, cwd=tmp_path, **gate.env

@@ -304,7 +304,8 @@ def test_executors_map_the_rows_of_a_sparse_model(
     layers = paramserver.Sequential(paramserver.Layer("factorization_machine"))
     directory = tmp_path / "run"
     paramserver.train(data=table, model=layers, epochs=3, device="numpy", output=directory)
-    expected, model = paramserver.load(directory).predict(table)[:, 1], SparkModel(directory)
+    expected = paramserver.load(directory).predict(table)[:, 1]
+    model = SparkModel(directory)
     shutil.rmtree(directory)
     model.save(str(tmp_path / "saved"))
     monkeypatch.setattr(TrainedModel, "__getstate__", lambda _: pytest.fail("rows were pickled"))
@@ -347,7 +348,8 @@ def test_a_million_rows(spark: Any, tmp_path: Path) -> None:
             processes = [psutil.Process(), *psutil.Process().children(recursive=True)]
             return sum(sum(process.cpu_times()[:4]) for process in processes)
 
-        wall, used = time.monotonic(), cpu()
+        wall = time.monotonic()
+        used = cpu()
         result = action()
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> 10
         print(

@@ -26,7 +26,8 @@ def follow(directory: Path, output: str, *options: str) -> Running:
 
 
 def test_a_restart_and_an_undo_give_the_model_of_the_good_files(tmp_path: Path) -> None:
-    events, run = tmp_path / "events", tmp_path / "clicks"
+    events = tmp_path / "events"
+    run = tmp_path / "clicks"
     events.mkdir()
     with follow(tmp_path, "clicks") as command:
         command.wait_until(lambda: "waiting for the first" in command.stderr)
@@ -92,7 +93,8 @@ def test_a_dense_warm_start_on_a_standing_cluster(tmp_path: Path) -> None:
     assert run_process("paramserver", "train", *history, cwd=tmp_path).returncode == 0
     for number in range(1, 6):
         deliver(tmp_path / "events", f"day={number}/part-0.csv", day(number))
-    cache, run = tmp_path / "worker-cache", tmp_path / "clicks"
+    cache = tmp_path / "worker-cache"
+    run = tmp_path / "clicks"
     env = {"PARAMSERVER_CACHE_DIR": str(cache), "PARAMSERVER_DEVICE__SELECT": "numpy"}
     with Running("paramserver", "start", "--embedded", cwd=tmp_path, **env) as host:
         host.wait_until(lambda: "others join" in host.stderr)

@@ -68,7 +68,8 @@ def test_the_result_is_that_of_one_process_whatever_is_killed(home: Path) -> Non
                 os.kill(pid, signal.SIGKILL)
 
         advance(running, home, 3)
-        children, main = running.children(), main_worker(home)
+        children = running.children()
+        main = main_worker(home)
         kill(next(name for name in ("worker-1", "worker-2") if children[name] != main))
         advance(running, home, 4)
         kill("shard-0")

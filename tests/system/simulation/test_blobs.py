@@ -162,10 +162,8 @@ def test_worker_waits_while_the_driver_rebuilds_a_blob(tmp_path: Path, relayed: 
 
     async def fetch(cluster: Cluster, run: SimulatedRun, _: object) -> None:
         client = await client_of(cluster, run, None if relayed else cluster.address)
-        read, rebuilt = (
-            BlobServer._read_file,
-            asyncio.create_task(asyncio.sleep(1.5 * RECOVERY_TIMEOUT)),
-        )
+        read = BlobServer._read_file
+        rebuilt = asyncio.create_task(asyncio.sleep(1.5 * RECOVERY_TIMEOUT))
 
         def slow_read(server: BlobServer, chunk: Chunk) -> object:
             if not rebuilt.done():

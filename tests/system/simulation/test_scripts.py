@@ -115,7 +115,8 @@ def test_worker_that_keeps_others_waiting_is_named_and_only_later_evicted(
 def test_silent_worker_is_evicted_only_if_another_waits(workers: int) -> None:
     async def hold_the_gil(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
         if step == 2 and not run.expelled:
-            loop, process = run.loop, run.loop.running()
+            loop = run.loop
+            process = run.loop.running()
             run.expelled.add(process.name)
             loop.call_later(6.0, loop.thaw, process, context=loop.default_process.context.copy())
             loop.freeze(process)
@@ -205,7 +206,8 @@ def test_worker_that_dies_together_with_the_leader_is_evicted_soon(
     times: list[float] = []
 
     async def kill(run: ScriptRun, replica: ScriptReplica, step: int) -> None:
-        loop, peer = run.loop, run.cluster.host.peer
+        loop = run.loop
+        peer = run.cluster.host.peer
         times.append(loop.time())
         if step == 3 and not replica.is_main and not run.faults and peer is not None:
             leader = peer.coordinator.leader()

@@ -35,7 +35,8 @@ def test_a_dropped_mount_is_reported_while_idle_and_recovers() -> None:
         await restart(world)
         table = await create(world)
         await save_pushes(table, 1)
-        files, disk.files = disk.files, {}
+        files = disk.files
+        disk.files = {}
         await asyncio.sleep(15)
         assert f"shard {world.up[0].name} cannot use" in problems(world)["storage_unavailable"]
         with pytest.raises(StorageFailed, match="not mounted"):

@@ -22,7 +22,9 @@ from nodes.builtin.data.readers.numpy_files import array_names, array_shape, rea
 from nodes.errors import DataError
 from paramserver.base import Floats, echo, join_first
 
-TRAIN, TEST, VALIDATION = "", "_test", "_validation"
+TRAIN = ""
+TEST = "_test"
+VALIDATION = "_validation"
 """The split ids: the suffixes of the canonical array names x, x_test and x_validation."""
 
 SPLIT_NAMES = {"train": TRAIN, "test": TEST}
@@ -96,7 +98,8 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         rows[subset] = attach_weights(rows[subset], read_weights(path, splits))
     train = rows[TRAIN]
     for subset, other in rows.items():
-        location, (_, *shape) = arrays[subset][0].location, arrays[subset][0].values.shape
+        location = arrays[subset][0].location
+        _, *shape = arrays[subset][0].values.shape
         reshaped = len(shape) == x.values.ndim - 1 and tuple(shape) != x.values.shape[1:]
         resized = other.x.shape[1] != train.x.shape[1] or other.y.shape[1:] != train.y.shape[1:]
         if reshaped or resized:

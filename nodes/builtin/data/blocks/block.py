@@ -100,12 +100,15 @@ class Block:
     def from_tensors(tensors: Tensors, manifest: Manifest) -> Block:
         """Return the examples in a block's file, without copying them."""
         if "text" in tensors:  # one window, and the characters that follow, for every offset
-            views, context = np.lib.stride_tricks.sliding_window_view, manifest.data_schema.features
+            views = np.lib.stride_tricks.sliding_window_view
+            context = manifest.data_schema.features
             text = tensors["text"]
             return Block(Encoded(views(text[:-1], context)), views(text[1:], context))
-        sparse, ids = None, tensors.get("ids")
+        sparse = None
+        ids = tensors.get("ids")
         if "indptr" in tensors:
-            indices, width = tensors["indices"], manifest.sparse_width if ids is None else len(ids)
+            indices = tensors["indices"]
+            width = manifest.sparse_width if ids is None else len(ids)
             values = tensors.get("values", np.broadcast_to(np.float32(1), indices.shape))
             sparse = Sparse(tensors["indptr"], indices, values, width)
         return Block(

@@ -51,7 +51,9 @@ class RowBuffer:
             yield self._take_all()
 
     def _take_all(self) -> Block:
-        parts, self._parts, self._bytes = self._parts, [], 0
+        parts = self._parts
+        self._parts = []
+        self._bytes = 0
         return Block.concatenate(parts)
 
 
@@ -164,7 +166,9 @@ class _Stack:
     """An array in a file that shrinks as its last rows are taken."""
 
     def __init__(self, path: Path, like: npt.NDArray[Any]) -> None:
-        self._path, self._dtype, self._shape = path, like.dtype, like.shape[1:]
+        self._path = path
+        self._dtype = like.dtype
+        self._shape = like.shape[1:]
         self._size = 0
 
     def push(self, rows: npt.NDArray[Any]) -> None:

@@ -64,8 +64,10 @@ class BlockStore:
     def __init__(self, cache: Cache, digest: str, fetch: Fetch | None = None) -> None:
         if not re.fullmatch(HASH_PATTERN, digest):
             raise DataError(f"{digest!r:.80} is not the hash of a dataset's manifest")
-        self.digest, self.fetch = digest, fetch
-        self._cache, self._room = cache, Reservation(cache)
+        self.digest = digest
+        self.fetch = fetch
+        self._cache = cache
+        self._room = Reservation(cache)
         self._entry = cache.hold(digest)
         self.manifest = Manifest.from_bytes(self._read_manifest())
         self._infos = {info.hash: info for info in self.manifest.blocks}

@@ -34,7 +34,8 @@ from paramserver.checkpoint import open_directory
 from paramserver.errors import BadCheckpoint, UserError
 
 FORMAT = StoredFormat("paramserver-file-log", version=3, oldest=2)
-FILE_LOG_DIR, SAMPLE_FILE = "file-log", "sample"
+FILE_LOG_DIR = "file-log"
+SAMPLE_FILE = "sample"
 MAX_RECORD_BYTES = 1 << 30
 """The record of a Delta table's snapshot names all its files."""
 MAX_READS = 16

@@ -24,7 +24,8 @@ from paramserver.checkpoint import STREAM_BYTES, Bucket, ObjectUrl
 from paramserver.errors import StorageFailed
 from paramserver_kernels.operating_system import files_being_written
 
-MAX_LISTING_SHARE, MAX_LISTING_PAUSE = 0.2, 60.0
+MAX_LISTING_SHARE = 0.2
+MAX_LISTING_PAUSE = 60.0
 """Listing a large folder takes at most this share of the time, unless it must pause more seconds."""
 _LOG_NAMES = frozenset(LOG_FOLDERS.values())
 _UNFINISHED = re.compile(
@@ -62,9 +63,11 @@ class Folder:
     def __init__(self, location: Path) -> None:
         self.location = location
         self._seen: set[str] = set()  # the paths or keys of the last listing that may show a table
-        self._bucket, self._prefix = None, ""
+        self._bucket = None
+        self._prefix = ""
         if isinstance(location, ObjectUrl):
-            self._bucket, self._prefix = Bucket(location.bucket), f"{location.key}/".lstrip("/")
+            self._bucket = Bucket(location.bucket)
+            self._prefix = f"{location.key}/".lstrip("/")
 
     def list(self) -> dict[str, FileStamp]:
         """Return the files at any depth, except those whose names mark them as hidden or unfinished."""
@@ -72,7 +75,8 @@ class Folder:
         if self._bucket is None:
             with _reading(self.location):
                 return dict(_walk(str(self.location), "", self._seen))
-        files, folders = {}, {""}
+        files = {}
+        folders = {""}
         for item in self._bucket.list(self._prefix):
             self._seen.add(item.key)
             name = item.key[len(self._prefix) :]
@@ -167,7 +171,9 @@ class Watcher:
     def __init__(
         self, folder: Folder, config: FollowConfig, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.folder, self.config, self._clock = folder, config, clock
+        self.folder = folder
+        self.config = config
+        self._clock = clock
         self.files: dict[str, FileStamp] = {}
         self._unsettled: dict[str, float] = {}  # since when each file has had its stamp
         self._queue: dict[str, FileStamp] = {}
@@ -198,12 +204,14 @@ class Watcher:
         if new := files.keys() - self.files.keys():
             # A listing is not atomic: it may find day-2 and miss day-1, which was added just before. A
             # second listing has all files that were added before those of the first.
-            last, files = max(map(natural_order, new)), self.folder.list()
+            last = max(map(natural_order, new))
+            files = self.folder.list()
             for name in files.keys() - self.files.keys() - new:
                 if natural_order(name) > last:
                     del files[name]
         changed = {name for name, _ in files.items() ^ self.files.items()}
-        now, self.files = self._clock(), files
+        now = self._clock()
+        self.files = files
         for name in sorted(changed, key=natural_order):
             self._queue.pop(name, None)
             self._unsettled.pop(name, None)
@@ -211,7 +219,8 @@ class Watcher:
                 self._unsettled[name] = now
 
     def _settle(self) -> None:
-        names, root = list(self._unsettled), self.folder.location
+        names = list(self._unsettled)
+        root = self.folder.location
         if not isinstance(root, ObjectUrl):  # an object appears only when it is complete
             latest = self._clock() - self.config.settle
             names = [name for name in names if self._unsettled[name] <= latest]

@@ -61,7 +61,8 @@ def wait_for_first_file(watcher: CommitWatcher) -> tuple[str, str]:
     Only this file decides the preprocessing, so that the model does not depend on how many files were
     there when the run started. Like the run itself, the wait ends only when the user stops it.
     """
-    root, announced = watcher.folder.location, False
+    root = watcher.folder.location
+    announced = False
     settled_at = time.monotonic() + watcher.config.settle + watcher.config.poll
     empty = set()
     while True:
@@ -144,7 +145,9 @@ def prepare_file(
         DataError: The content is invalid, or does not match ``schema``.
         NotReady: The cache cannot be written.
     """
-    known, path, shown = schema.tabular, file_path(copies, name), str(root / name)
+    known = schema.tabular
+    path = file_path(copies, name)
+    shown = str(root / name)
     assert known is not None
     scratch = copies / ".scratch"
     bad = BadRows()

@@ -134,7 +134,8 @@ def _skip_wrappers(names: Sequence[str], depth: int) -> int:
     while len(groups := _group(names, level)) == 1:
         if _split_of(*groups):
             return level
-        names, level = next(iter(groups.values())), level + 1
+        names = next(iter(groups.values()))
+        level = level + 1
     is_wrapped = len(groups) > 1 and 2 * sum(map(len, groups.values())) > len(names)
     return level if is_wrapped else depth
 
@@ -176,7 +177,8 @@ def _walk(directory: Path) -> tuple[list[str], list[str]]:
     """
     files: list[str] = []
     skipped: list[str] = []
-    pending, current = deque([""]), directory
+    pending = deque([""])
+    current = directory
     try:
         top = directory.resolve()
         seen = {_inode(path.stat()) for path in (top, *top.parents)}

@@ -257,7 +257,8 @@ class FittedPipeline(Section):
     @property
     def image_spans(self) -> tuple[tuple[int, tuple[int, ...]], ...]:
         """The index of each image column's first feature, paired with the image's shape."""
-        spans, start = [], 0
+        spans = []
+        start = 0
         for name, width in self._dense.items():
             steps = self.schemas[-1][name].steps
             if steps and isinstance(steps[-1], Normalize):
@@ -401,7 +402,8 @@ def _count_unknown(cells: Ragged, known_ids: KnownIds) -> int:
 
     Rows with only some unknown ids are not counted, because most texts have a new word or pair.
     """
-    ids, lengths = cells.indices.astype(np.int64, copy=False), np.diff(cells.indptr)
+    ids = cells.indices.astype(np.int64, copy=False)
+    lengths = np.diff(cells.indptr)
     unknown = lengths > 0
     unknown[unknown] = ~known_ids(ids[cells.indptr[:-1][unknown]])  # the first id settles most rows
     rows = np.repeat(np.flatnonzero(unknown), lengths[unknown])
@@ -416,9 +418,11 @@ def _concatenate(parts: Sequence[tuple[Ragged, int]], width: int | None) -> Spar
     """
     indptr = reduce(np.add, (part.indptr for part, _ in parts))
     indices = np.empty(indptr[-1], "i4" if width else "i8")
-    values, cursor = np.empty(indptr[-1], np.float32), indptr[:-1].copy()
+    values = np.empty(indptr[-1], np.float32)
+    cursor = indptr[:-1].copy()
     for part, first in parts:
-        length, targets = np.diff(part.indptr), cursor
+        length = np.diff(part.indptr)
+        targets = cursor
         if not (length == 1).all():
             targets = np.repeat(cursor - part.indptr[:-1], length) + np.arange(len(part.indices))
         indices[targets] = part.indices + first

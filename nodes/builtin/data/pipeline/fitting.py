@@ -179,7 +179,8 @@ class _Fitter:
     def __init__(
         self, sample: pa.Table, formats: Mapping[str, inference.InferredType], repeats: Ints | None
     ) -> None:
-        self._rows, self._repeats = len(sample), repeats
+        self._rows = len(sample)
+        self._repeats = repeats
         self._sample = {
             name: inference.with_numbers(sample[name], formats.get(name))
             for name in sample.column_names
@@ -197,7 +198,8 @@ class _Fitter:
 
     def take_operations(self) -> tuple[Operation, ...]:
         """Return the operations added since the last call."""
-        operations, self._operations = self._operations, []
+        operations = self._operations
+        self._operations = []
         return tuple(operations)
 
     def select(self, step: StepConfig) -> list[str]:
@@ -232,11 +234,13 @@ class _Fitter:
                 del self._unread[name]
                 return
             self._read_for(name, step)
-        kind, source = self.schema[name].kind, self.schema[name].source
+        kind = self.schema[name].kind
+        source = self.schema[name].source
         output = (step.output or "{}").replace("{}", name)
         if (step.type, kind) in (("tfidf", "text"), ("tfidf", "category"), ("ids", "text")):
             self.add(Step("tokenize", name, output=output), name)
-            name, kind = output, "tokens"
+            name = output
+            kind = "tokens"
         while kind == "image" and (needed := images.prerequisite(step, self._values[name])):
             self.add(needed.model_copy(update={"output": output}), name)
             name = output

@@ -238,7 +238,8 @@ def _infer_numbers(source: Input, array: pa.Array) -> InferredType:
     present = values[~np.isnan(values)]
     if not len(present):
         return InferredType(source, "empty", "has no finite number")
-    low, high = present.min(), present.max()
+    low = present.min()
+    high = present.max()
     if low == high and len(present) == len(values):
         return InferredType(source, "constant", f"is {low:g} in every row")
     if len(present) > FEW_VALUES and (present == np.floor(present)).all():

@@ -63,7 +63,8 @@ def with_unix_times(inferred: InferredType, array: pa.Array) -> InferredType:
     sizes = _magnitudes(name, array)
     if np.ptp(sizes) < DAY * TICKS[source.time_unit]:  # a date would lose the fractions of seconds
         return inferred
-    recent, meaning = _are_recent(sizes, source), f"Unix times in {source.time_unit}"
+    recent = _are_recent(sizes, source)
+    meaning = f"Unix times in {source.time_unit}"
     if recent.all() and TIME_NAME.search(name):
         return InferredType(source, remark=f"is read as {meaning}: a cast step can change that")
     if recent.all() or TIME_NAME.search(name):

@@ -268,7 +268,8 @@ class ValueCounts:
         """Return one line for each kind of event that occurred, most affected columns first."""
         lines = []
         for event in self.counts:
-            counts, parts = self.by_column(event), []
+            counts = self.by_column(event)
+            parts = []
             for column in sorted(counts, key=lambda name: -counts[name])[:MAX_LISTED_COLUMNS]:
                 example = self.examples.get((event, column))
                 such_as = f", such as {example}" if example is not None else ""

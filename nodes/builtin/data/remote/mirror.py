@@ -43,7 +43,8 @@ class Mirror:
     """
 
     def __init__(self, url: ObjectUrl) -> None:
-        self._url, self._bucket = url, Bucket(url.bucket)
+        self._url = url
+        self._bucket = Bucket(url.bucket)
         self._objects = self._find()
         if not self._objects:
             raise DataError(f"{url}: no such object, and none under or matching it")
@@ -113,7 +114,8 @@ class Mirror:
                 yield from (item for item in self._bucket.list(log.key) if item.size)
 
     def _download(self, objects: Sequence[ObjectInfo], root: Path, scratch: Path) -> None:
-        stopped, lock = threading.Event(), threading.Lock()
+        stopped = threading.Event()
+        lock = threading.Lock()
         received = 0
 
         def download(item: ObjectInfo) -> None:
@@ -137,7 +139,8 @@ class Mirror:
             (root / item.key).parent.mkdir(parents=True, exist_ok=True)
             partial.replace(root / item.key)
 
-        pool, shown = ThreadPoolExecutor(MAX_DOWNLOADS, "download"), 0
+        pool = ThreadPoolExecutor(MAX_DOWNLOADS, "download")
+        shown = 0
         megabytes = sum(item.size for item in objects) // 10**6
         try:
             with Progress(f"downloading {self._url}", megabytes, "MB") as progress:

@@ -120,7 +120,8 @@ def inherit_pipeline(
     if base is None or not (old := _chains(base, config, columns)):
         fresh = fit()
         return fresh, list(fresh.notes)
-    known, sparse = base.schema.tabular, base.schema.ids is not None
+    known = base.schema.tabular
+    sparse = base.schema.ids is not None
     reselected = base.changed(config, "columns", "drop", *SCALING_KEYS)
     seen = {*old, *(known.names if known and not reselected else ())}
     new: dict[str, Chain] = {}
@@ -128,7 +129,8 @@ def inherit_pipeline(
     edited = base.changed(config, "pipeline", *SCALING_KEYS)
     if edited or sparse != config.sparse or not seen.issuperset(columns):
         fresh = fit()
-        new, sparse = _by_column(fresh), fresh.sparse
+        new = _by_column(fresh)
+        sparse = fresh.sparse
         before = base.keys["pipeline"] if base.keys and edited else []
         after = config.model_dump(mode="json")["pipeline"] if edited else []
         rescaled = base.changed(config, *SCALING_KEYS)
@@ -171,10 +173,12 @@ def _chains(base: Pretrained, config: DataConfig, columns: Sequence[str]) -> dic
     transform = base.transform(config, (len(columns),))
     if transform is None or transform == Transform():
         return {}
-    means, factors = transform.mean, transform.factor
+    means = transform.mean
+    factors = transform.factor
     if means is None or factors is None:
         scale = transform.scale / (PIXEL_SCALE if config.rescale_pixels else 1)
-        means, factors = np.zeros(len(columns)), np.full(len(columns), scale)
+        means = np.zeros(len(columns))
+        factors = np.full(len(columns), scale)
     return {
         name: (
             Input(name=name, kind="number"),
@@ -213,7 +217,8 @@ def _extend(chain: Chain, column: pa.ChunkedArray, config: DataConfig, *, sparse
     source, operations = chain
     if not any(isinstance(operation, OneHot | TfIdf | SelectSparse) for operation in operations):
         return chain
-    report, extended = ValueCounts(strict=False), []
+    report = ValueCounts(strict=False)
+    extended = []
     with contextlib.suppress(DataError), np.errstate(all="ignore"):  # encoding reports the error
         values = {source.name: source.read(column, report)}
         for old in operations:

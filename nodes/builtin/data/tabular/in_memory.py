@@ -97,11 +97,13 @@ def matrix_to_arrow(matrix: Any, column: str = SPARSE_COLUMN) -> pa.Table:
         raise DataError(
             f"data: expected a sparse matrix of numbers, not {matrix.dtype} {list(matrix.shape)}"
         )
-    matrix, chunks = matrix.tocsr(), []
+    matrix = matrix.tocsr()
+    chunks = []
     for start in range(0, max(matrix.shape[0], 1), SPARSE_CHUNK_ROWS):
         rows = matrix[start : start + SPARSE_CHUNK_ROWS]  # a copy, so the caller's is not changed
         rows.sum_duplicates()
-        indices, values = rows.indices.astype(np.int64), rows.data.astype(np.float64)
+        indices = rows.indices.astype(np.int64)
+        values = rows.data.astype(np.float64)
         chunks.append(pa.MapArray.from_arrays(pa.array(rows.indptr, pa.int32()), indices, values))
     return pa.table({column: pa.chunked_array(chunks)})
 

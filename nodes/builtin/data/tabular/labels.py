@@ -61,7 +61,8 @@ def lists_classes(columns: Iterable[pa.Array]) -> bool:
     instead of being taken for two classes.
     """
     lengths: set[int] = set()
-    binary, repeats = True, False
+    binary = True
+    repeats = False
     for column in columns:
         if not pa.types.is_list(column.type):
             return False

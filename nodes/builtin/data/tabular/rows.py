@@ -71,7 +71,8 @@ class Target:
         Raises:
             DataError: The columns do not suit the task.
         """
-        first, several = names[0], len(names) > 1
+        first = names[0]
+        several = len(names) > 1
         if task == "classification" and several:
             raise DataError(
                 f"{data.name}: a classification has one label column, not {len(names)}: set data.task "
@@ -162,8 +163,11 @@ class RowReader:
         *,
         may_drop: bool = False,
     ) -> None:
-        self._split_column, self._may_drop = split_column, may_drop
-        self._data, self._features, self._target = data, features, target
+        self._split_column = split_column
+        self._may_drop = may_drop
+        self._data = data
+        self._features = features
+        self._target = target
         self._parsers = {
             one.name: Input(name=one.name, kind="number")
             if one.numeric and one.kind != "id"

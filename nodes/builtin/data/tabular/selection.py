@@ -68,7 +68,8 @@ def _find_columns(data: TabularData, columns: Sequence[str | int], key: str) -> 
 
     The name of a nested object, such as "user", selects all of its fields, such as "user.age".
     """
-    found, present = [], set(data.names)
+    found = []
+    present = set(data.names)
     for column in columns:
         is_object = isinstance(column, str) and column not in present
         fields = [name for name in data.names if name.startswith(f"{column}.")] if is_object else []
@@ -228,7 +229,8 @@ def find_inputs(
     """
     widths = {}
     for name, shape in inputs.items():
-        size, pattern = math.prod(shape), re.compile(rf"{re.escape(name)}(?:[\W_]?(\d+)]?|[\W_].*)")
+        size = math.prod(shape)
+        pattern = re.compile(rf"{re.escape(name)}(?:[\W_]?(\d+)]?|[\W_].*)")
         parts = {
             n: int(m[1] or 0) for n in names if n not in inputs and (m := pattern.fullmatch(n))
         }
@@ -263,7 +265,8 @@ def _match_positions(
     data: TabularData, known: TabularSchema, label: LabelColumns | None
 ) -> tuple[list[str], tuple[str, ...]]:
     expected = list(known.columns)
-    layout, weights = known.layout, match_weights(data, known)
+    layout = known.layout
+    weights = match_weights(data, known)
     # Unless the user names the label, a further column could be either the label or the weights.
     extra = len(known.labels)
     if weights or (known.sample_weight and label is None):

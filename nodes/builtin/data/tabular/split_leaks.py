@@ -26,7 +26,8 @@ MAX_COLUMNS = 32
 PERIODS = 10
 MIN_DRIFT = 0.25
 """The share of the label's variation that `PERIODS` consecutive periods of time must explain."""
-MIN_ID_SHARE, MIN_OTHER_SHARE = 0.7, 0.98
+MIN_ID_SHARE = 0.7
+MIN_OTHER_SHARE = 0.98
 """The share that the groups of a column must explain, if its name is that of an ID, and otherwise."""
 
 _GROUP_NAME = re.compile(r"(?i)patient|subject|participant|person|speaker|device|account|group")
@@ -98,7 +99,8 @@ def _find_dependence(
     classes: bool,
 ) -> Iterator[tuple[str, float]]:
     """Yield "time" or "group" with the share that it explains, if the label depends on it strongly."""
-    stored, is_id = sample[name].type, _names_groups(name)
+    stored = sample[name].type
+    is_id = _names_groups(name)
     is_date = is_moment(stored) or (name in formats and formats[name].input.kind == "date")
     if pa.types.is_time(stored):  # a time of day recurs
         return
@@ -162,8 +164,10 @@ def _explained(groups: Doubles, label: Doubles, *, classes: bool) -> float:
     rows in which either value is NaN are ignored.
     """
     known = ~np.isnan(groups + label)
-    codes, label = groups[known].astype(np.int64), label[known]
-    sizes, rows = np.bincount(codes), len(label)
+    codes = groups[known].astype(np.int64)
+    label = label[known]
+    sizes = np.bincount(codes)
+    rows = len(label)
     freedom = rows - np.count_nonzero(sizes)
     if freedom < MIN_ROWS // 2 or label.min() == label.max():
         return 0.0

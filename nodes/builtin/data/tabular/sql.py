@@ -75,10 +75,15 @@ class Query:
         options: ReadOptions,
     ) -> None:
         self.name = f"{main.name} (after data.sql)"
-        self._sql, self.main, self._options = sql, main, options
-        self._scratch, self.date_formats = options.scratch, dict(options.date_formats)
-        self.date_zones, self.unusual = dict(options.date_zones), list[str]()
-        self._nodes, self.keeps_rows = _parse(sql), True
+        self._sql = sql
+        self.main = main
+        self._options = options
+        self._scratch = options.scratch
+        self.date_formats = dict(options.date_formats)
+        self.date_zones = dict(options.date_zones)
+        self.unusual = list[str]()
+        self._nodes = _parse(sql)
+        self.keeps_rows = True
         self._sources = {MAIN_TABLE: main} | {n: open_file(n) for n in _find_files(self._nodes)}
         self.files = [files for source in self._sources.values() for files in source.files]
 
@@ -219,7 +224,8 @@ class Query:
         counts = ValueCounts(strict=False)
         for name, kind in zip(data.schema.names, data.schema.types, strict=True):
             if name.lower() in named and (name in self.date_formats or pa.types.is_timestamp(kind)):
-                known, found = self.date_zones.get(name, ()), set()
+                known = self.date_zones.get(name, ())
+                found = set()
                 day = self.date_formats.get(name, cells.ISO)
                 dates = Input(name=name, kind="date", format=day, zones=known)
                 for batch in data.batches():

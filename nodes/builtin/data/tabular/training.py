@@ -77,7 +77,8 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
         NotReady: The cache cannot be written.
     """
     assert config.path is not None
-    name, (base, choose_sparse, directories) = dataset_name(config.path), preparation
+    name = dataset_name(config.path)
+    base, choose_sparse, directories = preparation
     _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
@@ -229,7 +230,10 @@ class _TrainingRows:
         config: DataConfig,
         base: Pretrained | None,
     ) -> None:
-        self.name, self.data, self.config, self.base = name, data, config, base
+        self.name = name
+        self.data = data
+        self.config = config
+        self.base = base
         self.features = features
         self._ids = id_columns(config.pipeline, features)
         if base and base.schema.tabular:
@@ -283,7 +287,9 @@ class _TrainingRows:
         Only the list of classes and the spelling of numbers and dates are taken from all rows, because
         every row must be readable.
         """
-        config, base, rows = self.config, self.base, self._splitter().sizes["train"]
+        config = self.config
+        base = self.base
+        rows = self._splitter().sizes["train"]
         sample, weights = self._sample(rows)
         sample = paths.resolve(sample, paths.find_columns(sample, config.pipeline))
         # If bad rows may be skipped, a word that the training sample lacks is such a row, and does not
@@ -323,7 +329,8 @@ class _TrainingRows:
         The schema also records the names of the columns that training does not use. They are taken from
         ``source``, which is the input data before any columns were dropped.
         """
-        config, target = self.config, self.target
+        config = self.config
+        target = self.target
         columns = tuple(one.name for one in pipeline.inputs)
         known = self.base.schema.tabular if self.base else None
         changed = {*source.changed, *(known.changed if known else ())}
@@ -366,7 +373,8 @@ class _TrainingRows:
 
     def write(self, writer: BlockWriter, pipeline: FittedPipeline, paths: ImagePaths) -> None:
         """Preprocess every valid row with ``pipeline``, and pass it to ``writer`` with its split."""
-        reader, encode = self._reader(), pipeline_encoder(pipeline, paths)
+        reader = self._reader()
+        encode = pipeline_encoder(pipeline, paths)
         with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)
@@ -380,7 +388,8 @@ class _TrainingRows:
 
         Predictions then return those labels as strings too.
         """
-        encoder, typed = self.target.encoder, self.config.kind == "parquet" and not self.config.sql
+        encoder = self.target.encoder
+        typed = self.config.kind == "parquet" and not self.config.sql
         if not typed or encoder is None or not labels.only_numbers(encoder.names):
             return False
         stored = source.first_values(self.target.names[0])
@@ -400,7 +409,9 @@ class _TrainingRows:
             bounds = np.arange(size + 1) * rows // size
             words = random_words(self.config.split_seed, FIT_SAMPLE_STREAM, 0, size)
             chosen = bounds[:-1] + words % np.diff(bounds)
-        batches, weights, seen = [], [], 0
+        batches = []
+        weights = []
+        seen = 0
         for chunk, _, splits in self._assigned(self._reader()):
             training = np.flatnonzero(splits == TRAIN)
             start, stop = np.searchsorted(chosen, [seen, seen + len(training)])
@@ -454,7 +465,8 @@ class _TrainingRows:
         if self.by_column is not None:
             return self.by_column
         config = self.config
-        test, validation = config.test_path is None, config.validation_path is None
+        test = config.test_path is None
+        validation = config.validation_path is None
         return Splitter(self.name, config, self.counts, test=test, validation=validation)
 
 

@@ -83,7 +83,9 @@ def load_text(config: DataConfig, base: Pretrained | None = None) -> Dataset:
         int(len(text) * (1 - config.validation - config.test)),
         int(len(text) * (1 - config.test)),
     )
-    train, validation, test = text[: ends[0]], text[ends[0] : ends[1]], text[ends[1] :]
+    train = text[: ends[0]]
+    validation = text[ends[0] : ends[1]]
+    test = text[ends[1] :]
     if config.validation_path is not None:
         _, validation = read_text(config.validation_path, encoding, vocabulary)
     if config.test_path is not None:
@@ -157,7 +159,8 @@ def read_text(
         )
     index_of = np.full(UNICODE_SIZE, -1, np.int32)
     index_of[[ord(character) for character in vocabulary]] = np.arange(len(vocabulary))
-    cache, dtype = Cache.default(), np.min_scalar_type(len(vocabulary) - 1)
+    cache = Cache.default()
+    dtype = np.min_scalar_type(len(vocabulary) - 1)
     with cache.writing(), cache.scratch() as scratch, (scratch / "text").open("w+b") as spool:
         for file, line, points in _code_points(path, encoding):
             codes = index_of[points]

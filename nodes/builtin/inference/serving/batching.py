@@ -41,7 +41,8 @@ class Batcher:
     def __init__(
         self, predictor: Predictor | None, on_batch: Callable[[int, ValueCounts], None]
     ) -> None:
-        self.predictor, self._on_batch = predictor, on_batch
+        self.predictor = predictor
+        self._on_batch = on_batch
         self._thread = ThreadPoolExecutor(1, "predict")
         self._queue: dict[asyncio.Future[Outcome], RequestPart] = {}
         self._arrived = asyncio.Event()

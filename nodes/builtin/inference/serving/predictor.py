@@ -37,7 +37,8 @@ Rows = Sequence[Any]
 Outcome = list[dict[str, Any]] | UserError
 """The prediction for each row of a request, or what is wrong with the request."""
 
-_NUMBERS, _TEXT = (int, float, bool, type(None)), (str, type(None))
+_NUMBERS = (int, float, bool, type(None))
+_TEXT = (str, type(None))
 _INTEGERS = (int, type(None))
 
 
@@ -70,7 +71,9 @@ class Predictor:
         trained.require_one_prediction_per_row()
         trained.require_raw_columns()
         self._options = trained.input_options()
-        self._trained, self._forward, schema = trained, forward, trained.schema
+        self._trained = trained
+        self._forward = forward
+        schema = trained.schema
         # A number has up to 26 characters, and a multi-label answer may name each class twice.
         names = len(json.dumps(schema.target_names or trained.class_names))
         answer_bytes = 64 + 26 * schema.outputs + 2 * names
@@ -80,7 +83,8 @@ class Predictor:
             activations = sum(math.prod(layer.outputs) for layer in trained.model.layers)
             self._row_cost += NUMBER_COST * activations
         self.batch_rows = max(min(MAX_BATCH_ROWS, MAX_BATCH_VALUES // max(schema.features, 1)), 1)
-        self._tabular, self._classes = schema.tabular, trained.class_names
+        self._tabular = schema.tabular
+        self._classes = trained.class_names
         self._pipeline = load_pipeline(schema.tabular) if schema.tabular is not None else None
         self._cell_costs = CellCosts(trained.model, self._pipeline)
         self._plain_types: dict[str, tuple[type, ...]] = {}
@@ -214,7 +218,8 @@ class Predictor:
         if is_deeper(rows, MAX_JSON_DEPTH):
             return DataError("a value is nested too deeply")
         try:
-            data, found = self._select_columns(rows), ValueCounts()
+            data = self._select_columns(rows)
+            found = ValueCounts()
             with suppress_echo():
                 outputs = self._trained.compute_outputs(data, self._forward, found)
         except UserError as error:  # a client cannot change the recipe
@@ -250,7 +255,8 @@ class Predictor:
         return predictions
 
     def _name_outputs(self, results: Predictions) -> list[dict[str, Any]]:
-        rows, classes = results.tolist(), self._classes
+        rows = results.tolist()
+        classes = self._classes
         if targets := self._trained.schema.target_names:
             return [{"y": dict(zip(targets, row, strict=True))} for row in rows]
         if not classes:

@@ -94,7 +94,8 @@ def major_version(file: KerasFile) -> int:
 
 def parse(entry: Any, version: int) -> KerasLayer:
     """Parse a serialized layer or model, without its weights."""
-    kind, config = str(entry["class_name"]), entry["config"]
+    kind = str(entry["class_name"])
+    config = entry["config"]
     options: dict[str, Any] = {"layers": config} if isinstance(config, list) else dict(config)
     module = str(entry.get("module", "keras") or "__main__")  # a script's or a notebook's is null
     if module.partition(".")[0] not in ("keras", "tf_keras"):  # even if it has a built-in's name
@@ -162,14 +163,16 @@ def references(value: Any) -> list[Ref]:
 
 def _call(node: Any, operations: dict[str, Any]) -> Call:
     if isinstance(node, dict):  # Keras 3
-        inputs, arguments = node["args"], dict(node.get("kwargs", {}))
+        inputs = node["args"]
+        arguments = dict(node.get("kwargs", {}))
     else:
         inputs = [node] if isinstance(node[0], str) else node
         arguments = {k: v for one in inputs if len(one) > 3 for k, v in (one[3] or {}).items()}
     try:
         refs = references(inputs)
     except ModelError:
-        refs, arguments = [], arguments | {"input": "a constant"}
+        refs = []
+        arguments = arguments | {"input": "a constant"}
     masks = arguments.pop("mask", None)
     if isinstance(masks, list):  # a merge, which also gets its inputs' masks implicitly
         masks = None

@@ -27,7 +27,8 @@ def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[T
     if len(net.layers) > MAX_LAYERS:
         raise ModelError(f"has more than {MAX_LAYERS:,} layers")
     outer = net.scope, net.frozen
-    net.scope, net.frozen = layer.name, net.frozen or layer.options.get("trainable") is False
+    net.scope = layer.name
+    net.frozen = net.frozen or layer.options.get("trainable") is False
     try:
         outputs = _dispatch(net, layer, inputs)
     except MALFORMED as error:
@@ -80,7 +81,8 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
             if any(key(ref) not in results for ref in needs(call)):
                 waiting.append((layer, index, call))
                 continue
-            tensors, inference = [read(ref) for ref in call.inputs], net.inference
+            tensors = [read(ref) for ref in call.inputs]
+            inference = net.inference
             if call.mask:
                 tensors[0] = replace(tensors[0], mask=net.mask(read(call.mask[0]), call.mask[1]))
             # Keras 3 records training=False by default, and overrides it in `fit`.
@@ -94,7 +96,8 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
 
 
 def _time_distributed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    (inner,), (steps, *shape) = layer.layers, x.shape
+    (inner,) = layer.layers
+    steps, *shape = x.shape
     # With a fixed batch size, some versions of Keras repeat the last output in masked steps.
     masks = ("Masking", "Embedding")
     if (x.mask and net.fixed_batch) or any(

@@ -143,7 +143,8 @@ def _inputs(net: Network, keras: KerasLayer, given: Sequence[Shape]) -> list[Ten
     for index, (name, full) in enumerate(declared.items()):
         batch, *sizes = full or [None, *[None] * (len(given[index]) if given else 1)]
         net.fixed_batch |= batch is not None
-        shape, text = given[index] if given else sizes, ",".join(str(n or "?") for n in sizes)
+        shape = given[index] if given else sizes
+        text = ",".join(str(n or "?") for n in sizes)
         if None in shape:
             raise ModelError(
                 f"{name} has a size that is not fixed: pass --input-shape {text}, with a number for "

@@ -38,7 +38,8 @@ def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDA
     found = [list(values.shape) for _, values in layer.weights]
     if found != list(expected.values()):
         raise layer.error(f"has weights of shapes {found}, expected {list(expected.values())}")
-    weights, layer.weights = layer.weights, []
+    weights = layer.weights
+    layer.weights = []
     return {name: values for name, (_, values) in zip(expected, weights, strict=True)}
 
 
@@ -111,14 +112,16 @@ def _prelu(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 def axis_of(layer: KerasLayer, x: Tensor, axis: Any) -> int:
     """Convert a Keras axis, which counts the batch axis, to an index of `x.shape`."""
-    axes, rank = axis if isinstance(axis, list) else [axis], len(x.shape)
+    axes = axis if isinstance(axis, list) else [axis]
+    rank = len(x.shape)
     if len(axes) != 1 or not 1 <= abs(axes[0]) <= rank:
         raise layer.error(f"axis={axis} is not supported for an input of shape {list(x.shape)}")
     return int(axes[0] - 1 if axes[0] > 0 else axes[0] + rank)
 
 
 def _dense(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    (*outer, features), units = x.shape, layer.options["units"]
+    *outer, features = x.shape
+    units = layer.options["units"]
     weights = take(layer, weight=(features, units), bias=(units,) if has_bias(layer) else None)
     steps = [math.prod(outer)] if outer else []
     rows = net.reshape(net.arrange(x), (*steps, features))
@@ -129,7 +132,8 @@ def _dense(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _embedding(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    size, units = layer.options["input_dim"], layer.options["output_dim"]
+    size = layer.options["input_dim"]
+    units = layer.options["output_dim"]
     if layer.options.get("mask_zero") and len(x.shape) > 1:
         raise layer.error("mask_zero is supported only for an input [steps]")
     mask = net.mask(x, 0) if layer.options.get("mask_zero") else None
@@ -147,7 +151,8 @@ def _masking(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _dropout(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    rate, shared = layer.options["rate"], None
+    rate = layer.options["rate"]
+    shared = None
     if layer.kind != "Dropout":
         channels = 0 if layer.options.get("data_format") == "channels_first" else len(x.shape) - 1
         shared = [index for index, axis in enumerate(x.order) if axis != channels]
@@ -173,7 +178,8 @@ def _permute(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _repeat_vector(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    (features,), count = x.shape, int(layer.options["n"])
+    (features,) = x.shape
+    count = int(layer.options["n"])
     y = net.add("upsample", net.reshape(x, (1, features)), factors=[count, 1])
     return y.resized((count, features))
 
@@ -239,7 +245,8 @@ def _rescaling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 
 def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    options, per_feature = layer.options, layer.options["axis"] not in (None, [])
+    options = layer.options
+    per_feature = layer.options["axis"] not in (None, [])
     axis = axis_of(layer, x, options["axis"]) if per_feature else 0
     if options.get("mean") is None:
         shape = (x.shape[axis],) if per_feature else ()
@@ -252,7 +259,8 @@ def _normalization(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
 
 def merge(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> Tensor:
     """Add a Keras layer that merges several inputs, such as `Add` or `Concatenate`, to `net`."""
-    rank, masks = max(len(x.shape) for x in inputs), {x.mask for x in inputs}
+    rank = max(len(x.shape) for x in inputs)
+    masks = {x.mask for x in inputs}
 
     def with_leading_axes(x: Tensor) -> Tensor:
         if len(x.shape) == rank:

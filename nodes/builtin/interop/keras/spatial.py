@@ -45,7 +45,8 @@ def _window(
     Returns the input with any causal padding added, the spatial size of the output, and the recipe keys
     that describe the window, such as `kernel_size` and `stride`.
     """
-    dilation, padding = _sizes(layer, "dilation_rate"), layer.options["padding"]
+    dilation = _sizes(layer, "dilation_rate")
+    padding = layer.options["padding"]
     spans = [(n - 1) * step + 1 for n, step in zip(size, dilation, strict=True)]
     is_centered = max(stride) == 1 and all(n % 2 for n in size) and "Conv" in layer.kind
     if net.theano and padding == "same" and not is_centered:
@@ -75,8 +76,10 @@ def _filters(kernel: npt.NDArray[Any]) -> npt.NDArray[Any]:
 
 
 def _convolution(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
-    x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    channels, filters = x.stored[0], layer.options["filters"]
+    x = net.arrange(x, _axes(layer, x))
+    size = _sizes(layer, "kernel_size")
+    channels = x.stored[0]
+    filters = layer.options["filters"]
     groups = layer.options.get("groups", 1)
     shape = [*size, channels // groups, filters]
     if net.version == 1 and layer.weights:
@@ -97,9 +100,13 @@ def _depthwise(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     """Convert a depthwise convolution, or a separable one, which adds a pointwise convolution."""
     if net.theano:
         raise layer.error("is not supported with Theano")
-    x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    channels, multiplier = x.stored[0], int(layer.options["depth_multiplier"])
-    depth, separable, kind = channels * multiplier, "Separable" in layer.kind, f"conv{len(size)}d"
+    x = net.arrange(x, _axes(layer, x))
+    size = _sizes(layer, "kernel_size")
+    channels = x.stored[0]
+    multiplier = int(layer.options["depth_multiplier"])
+    depth = channels * multiplier
+    separable = "Separable" in layer.kind
+    kind = f"conv{len(size)}d"
     filters = layer.options["filters"] if separable else depth
     weights = take(
         layer,
@@ -127,9 +134,12 @@ def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     """
     if net.theano:
         raise layer.error("is not supported with Theano")
-    x, size = net.arrange(x, _axes(layer, x)), _sizes(layer, "kernel_size")
-    (channels, *lengths), stride = x.stored, _sizes(layer, "strides")
-    filters, is_same = layer.options["filters"], layer.options["padding"] == "same"
+    x = net.arrange(x, _axes(layer, x))
+    size = _sizes(layer, "kernel_size")
+    channels, *lengths = x.stored
+    stride = _sizes(layer, "strides")
+    filters = layer.options["filters"]
+    is_same = layer.options["padding"] == "same"
     bias = (filters,) if has_bias(layer) else None
     weights = take(layer, weight=(*size, filters, channels), bias=bias)
     weights["weight"] = _filters(np.swapaxes(weights["weight"], -1, -2))[..., ::-1, ::-1]
@@ -169,7 +179,8 @@ def _borders(layer: KerasLayer, x: Tensor, key: str) -> list[list[int]]:
 
     The axes are listed in the order in which `x` stores them.
     """
-    value, rank = np.array(layer.options[key], np.int64), _rank(layer)
+    value = np.array(layer.options[key], np.int64)
+    rank = _rank(layer)
     if value.shape == (rank,):
         value = value[:, None]
     pairs = value.reshape(rank, 2) if value.size == 2 * rank else np.broadcast_to(value, (rank, 2))

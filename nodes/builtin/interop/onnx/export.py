@@ -54,7 +54,9 @@ def to_onnx(
     too_large = ModelError(f"{trained.path}: its weights exceed the 2 GiB of an ONNX file")
     if trained.weights.nbytes + sum(one.arrays[1].nbytes for one in tables) > MAX_WEIGHT_BYTES:
         raise too_large
-    g, schema, model = OnnxGraph(), trained.schema, trained.model
+    g = OnnxGraph()
+    schema = trained.schema
+    model = trained.model
     metadata = {"class_names": json.dumps(schema.labels)} if schema.labels else {}
     if schema.target_names:
         metadata["target_names"] = json.dumps(schema.target_names)
@@ -96,7 +98,8 @@ def to_onnx(
 
 
 def _add_classes(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> None:
-    (logits,), shape = outputs, trained.model.heads[0].source.shape
+    (logits,) = outputs
+    shape = trained.model.heads[0].source.shape
     if trained.schema.task == "multilabel":
         probabilities = g("Sigmoid", g("Flatten", logits))
         g.output("probabilities", probabilities, np.float32, (trained.model.width,))

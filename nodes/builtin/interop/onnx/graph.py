@@ -10,7 +10,9 @@ import numpy.typing as npt
 import onnx
 from onnx import helper, numpy_helper
 
-OPSET, ML_OPSET, IR_VERSION = 17, 2, 8
+OPSET = 17
+ML_OPSET = 2
+IR_VERSION = 8
 """The ONNX versions to target. They are old enough for the runtimes on phones and in browsers."""
 BATCH = "batch"
 """The name of the dynamic first axis of all inputs and outputs."""

@@ -69,9 +69,11 @@ def add_network(
         return value if has == source.shape else g.reshape(value, *source.shape)
 
     for index, vertex in enumerate(model.vertices):
-        g.scope, layer = f"layers.{vertex.name}", vertex.layer
+        g.scope = f"layers.{vertex.name}"
+        layer = vertex.layer
         tensors = [weights[one.span].reshape(one.shape) for one in model.vertex_tensors[index]]
-        inputs, shapes = list(map(read, vertex.sources)), [one.shape for one in vertex.sources]
+        inputs = list(map(read, vertex.sources))
+        shapes = [one.shape for one in vertex.sources]
         try:
             if isinstance(layer, SparseLayer):
                 assert entries is not None

@@ -38,7 +38,8 @@ _NUMERIC = (
     numbers.Impute | numbers.Log | numbers.Clip | numbers.Scale | numbers.Quantile
     | numbers.Bucketize | numbers.PiecewiseLinear
 )  # fmt: skip
-_NAN, _ZERO = np.float64(np.nan), np.float64(0)
+_NAN = np.float64(np.nan)
+_ZERO = np.float64(0)
 
 
 def check_steps(pipeline: FittedPipeline) -> None:
@@ -92,7 +93,9 @@ def add_pipeline(
     sources = {source.name: source for source in pipeline.inputs if source.name in steps}
     g.scope = "preprocessing"
     origin = ", as the query in data.sql returns it" if from_query else ""
-    values, spellings, entries = {}, dict[Tensor, Spelling](), dict[str, Entries]()
+    values = {}
+    spellings = dict[Tensor, Spelling]()
+    entries = dict[str, Entries]()
     for name, source in sources.items():
         x = values[name] = _input(g, source, steps[name], origin)
         if source.kind in ("category", "text", "id", "tokens"):
@@ -101,7 +104,8 @@ def add_pipeline(
     for operation in (one for stage in pipeline.stages for one in stage.operations):
         if id(operation) not in needed or isinstance(operation, Drop):
             continue
-        g.scope, x = f"preprocessing/{operation.output}", values[operation.column]
+        g.scope = f"preprocessing/{operation.output}"
+        x = values[operation.column]
         spelling = spellings.get(x, "numbers")
         if isinstance(operation, MakeIds):
             source = sources[needed[id(operation)]]
@@ -174,9 +178,11 @@ def _ids(
 ) -> Entries:
     """Add the nodes of the step `ids`, and the input of the indices if ``x`` holds sparse rows."""
     if source.kind == "sparse" and step.column == source.name:
-        shape, what = (f"{source.name}:length",), "the index of each value, ascending"
+        shape = (f"{source.name}:length",)
+        what = "the index of each value, ascending"
         indices = g.input(f"{source.name}:indices", np.int64, shape, what)
-        ids, values = g("Add", indices, np.int64(step.offset)), x
+        ids = g("Add", indices, np.int64(step.offset))
+        values = x
     else:
         missing = int((ints(MISSING_ID) + step.offset)[0])
         ids = encode(g, x, spelling, vocabulary.columns[step.output], vocabulary.unknown, missing)
@@ -329,7 +335,8 @@ def add_array_inputs(
 
     ``named`` is `model.inputs`. Each of them becomes an input, so that they cannot be mixed up.
     """
-    g.scope, transform = "preprocessing", schema.transform
+    g.scope = "preprocessing"
+    transform = schema.transform
     if named is None:
         x = g.input("input", np.float32, schema.shape, "raw values")
     else:

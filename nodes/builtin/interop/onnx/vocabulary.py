@@ -43,7 +43,8 @@ class Vocabulary:
     """
 
     def __init__(self, trained: TrainedModel, pipeline: FittedPipeline) -> None:
-        self._trained, self._inputs = trained, {one.name: one for one in pipeline.inputs}
+        self._trained = trained
+        self._inputs = {one.name: one for one in pipeline.inputs}
         self._columns = {n: c for n, c in pipeline.id_columns.items() if c.kind == "ids"}
         keys = [ids_of(table.arrays[0]) for table in trained.rows.values()]
         self._ids = np.unique(np.concatenate([np.empty(0, np.int64), *keys]))

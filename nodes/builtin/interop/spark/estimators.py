@@ -103,7 +103,8 @@ class SparkEstimator(
 
     def _fit(self, dataset: Any) -> SparkModel:
         values = {param.name: value for param, value in self.extractParamMap().items()}
-        features, label = values["featuresCol"], values["labelCol"]
+        features = values["featuresCol"]
+        label = values["labelCol"]
         features = list(dict.fromkeys([features] if isinstance(features, str) else features))
         if label in features:
             raise ConfigurationError(f"the label {label!r} is also in featuresCol: remove it there")
@@ -121,7 +122,8 @@ class SparkEstimator(
             word: values[name] for name, word in KEYWORDS.items() if values.get(name) is not None
         }
         with _run_directory(values.get("outputDir")) as directory:
-            recipe, progress = values.get("recipe"), values["progress"]
+            recipe = values.get("recipe")
+            progress = values["progress"]
             result = train(recipe, data=data, output=directory, progress=progress, **options)
             model = SparkModel(directory)
         model.result = result

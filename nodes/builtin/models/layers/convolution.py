@@ -47,7 +47,8 @@ class _Convolution(BaseLayer):
     @property
     def weights(self) -> tuple[Weight, ...]:
         """The parameters `weight` [filters, C / groups, *kernel_size] and `bias` [filters]."""
-        channels, taps = self.inputs[0] // self.groups, self.window.taps
+        channels = self.inputs[0] // self.groups
+        taps = self.window.taps
         fans = channels * taps, self.filters // self.groups * taps
         weight = Weight("weight", (self.filters, channels, *self.window.size), fans=fans)
         return weight, Weight("bias", (self.filters,))
@@ -78,13 +79,15 @@ class Conv2d(_Convolution):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the filters, the bias and the input."""
-        engine, (x,) = ctx.engine, ctx.inputs
+        engine = ctx.engine
+        (x,) = ctx.inputs
         if ctx.grad_weights is not None:
             weight, bias = ctx.grad_weights
             engine.convolve_backward_filter(x, grad_output, weight, self.window, grad_bias=bias)
         if (grad_input := grad_inputs[0]) is not None:
             epilogue = Epilogue(derivative=(grad_input.activation, x))
-            weight, out = ctx.weights[0], grad_input.out
+            weight = ctx.weights[0]
+            out = grad_input.out
             engine.convolve_backward_data(grad_output, weight, out, self.window, epilogue)
 
 
@@ -111,7 +114,9 @@ class GroupedConv2d(_Convolution):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the filters, the bias and the input."""
-        engine, (x,), window = ctx.engine, ctx.inputs, self.window
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        window = self.window
         if ctx.grad_weights is not None:
             weight, bias = ctx.grad_weights
             grouped_convolve_backward_filter(engine, x, grad_output, weight, window)

@@ -123,7 +123,8 @@ class Prelu(SameShapeLayer):
         Returns:
             The broadcast slopes and an unused scratch array, both [rows, size].
         """
-        rows, size = ctx.out.shape[0], math.prod(self.shape)
+        rows = ctx.out.shape[0]
+        size = math.prod(self.shape)
         slopes, free = (ctx.scratch.view(offset, (rows, size)) for offset in (0, rows * size))
         view = broadcast_view(self.slopes, self.shape).batched(rows, 0)
         gather(ctx.engine, ctx.weights[0], view, slopes)
@@ -131,7 +132,9 @@ class Prelu(SameShapeLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue `relu(x) + slopes * (x - relu(x))`."""
-        engine, (x,), (slopes, below) = ctx.engine, ctx.inputs, self._buffers(ctx)
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        slopes, below = self._buffers(ctx)
         nonlinearity(engine, _RELU, x, ctx.out)
         difference(engine, x, ctx.out, below)
         combine(engine, "multiply", (slopes, below), below)
@@ -139,7 +142,9 @@ class Prelu(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradients with respect to the input and the slopes."""
-        engine, (x,), (slopes, below) = ctx.engine, ctx.inputs, self._buffers(ctx)
+        engine = ctx.engine
+        (x,) = ctx.inputs
+        slopes, below = self._buffers(ctx)
         nonlinearity_gradient(engine, _RELU, grad_output, x, below)
         if (grad_input := grad_inputs[0]) is not None:
             affine(engine, below, grad_input.out)
@@ -208,14 +213,18 @@ class Dropout(SameShapeLayer):
             self._mask(ctx, grad_output, grad_input.out)
 
     def _mask(self, ctx: LayerContext, x: Array, out: Array) -> None:
-        engine, rate, noise = ctx.engine, self.rate, self.noise_shape
+        engine = ctx.engine
+        rate = self.rate
+        noise = self.noise_shape
         if not ctx.training:
             affine(engine, x, out)
         elif noise is None:
             dropout(engine, x, out, ctx.rng_state, rate=rate, stream_id=ctx.stream_id)
         else:
-            rows, size = x.shape[0], math.prod(noise)
-            mask, whole = ctx.scratch.view(x.size, (rows, size)), ctx.scratch.view(0, x.shape)
+            rows = x.shape[0]
+            size = math.prod(noise)
+            mask = ctx.scratch.view(x.size, (rows, size))
+            whole = ctx.scratch.view(0, x.shape)
             fill(engine, mask, 1.0)
             dropout(engine, mask, mask, ctx.rng_state, rate=rate, stream_id=ctx.stream_id)
             gather(engine, mask, broadcast_view(noise, self.shape).batched(rows, size), whole)

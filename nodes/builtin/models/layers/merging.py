@@ -57,7 +57,8 @@ class Concatenate(BaseLayer):
     @property
     def outputs(self) -> Shape:
         """The shape of one example's output."""
-        before, after = self.inputs[0][: self.axis], self.inputs[0][self.axis + 1 :]
+        before = self.inputs[0][: self.axis]
+        after = self.inputs[0][self.axis + 1 :]
         return (*before, sum(shape[self.axis] for shape in self.inputs), *after)
 
     def _column_ranges(self) -> list[tuple[int, int]]:
@@ -109,7 +110,8 @@ class Slice(BaseLayer):
     def _copy(self, ctx: LayerContext, source: Array, out: Array) -> None:
         inner = math.prod(self.inputs[self.axis + 1 :])
         rows = ctx.out.shape[0] * math.prod(self.inputs[: self.axis])
-        offset, views = self.start * inner, (source, out)
+        offset = self.start * inner
+        views = (source, out)
         source, out = (array.view(0, (rows, array.size // rows)) for array in views)
         copy_columns(ctx.engine, source, out, offset)
 

@@ -77,7 +77,8 @@ class PositionEmbedding(SameShapeLayer):
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the addition of the position vectors."""
         size = math.prod(self.shape)
-        x, out = as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size)
+        x = as_matrix(ctx.inputs[0], size)
+        out = as_matrix(ctx.out, size)
         add_row(ctx.engine, x, ctx.weights[0].view(0, (size,)), out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
@@ -145,10 +146,8 @@ class Lstm(_Recurrence):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the recurrence over all time steps."""
-        weights, arrays = (
-            LstmWeights(*ctx.weights),
-            (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch),
-        )
+        weights = LstmWeights(*ctx.weights)
+        arrays = (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch)
         lstm(ctx.engine, weights, *arrays, mask=_mask(ctx), activations=self.activations)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:

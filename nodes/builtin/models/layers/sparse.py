@@ -68,7 +68,8 @@ class SparseBag(SparseLayer):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the weighted sum of each example's rows, with any interactions and bias."""
-        (bags, table, _), bias = ctx.rows[self.table], ctx.weights[0] if self.bias else None
+        bags, table, _ = ctx.rows[self.table]
+        bias = ctx.weights[0] if self.bias else None
         sparse.embedding_bag(
             ctx.engine, self.bag, bags, table, ctx.out, bias=bias, sums=self._sums(ctx)
         )

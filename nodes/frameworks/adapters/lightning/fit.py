@@ -34,7 +34,9 @@ class _Batches:
     """The whole batches of a ``CombinedLoader``. Without a length, it looks ahead as Lightning does."""
 
     def __init__(self, loader: Any, *, looks_ahead: bool) -> None:
-        self._loader, self._looks_ahead, self.is_last = loader, looks_ahead, False
+        self._loader = loader
+        self._looks_ahead = looks_ahead
+        self.is_last = False
         for name in ("dataset", "sampler", "batch_sampler", "num_workers"):  # for their generators
             setattr(self, name, getattr(loader.iterables, name, None))
         for index, one in enumerate(loader.flattened):
@@ -77,7 +79,8 @@ class Fit:
         hooks_use_batch: bool,
         **sizes: int | None,
     ) -> None:
-        self._trainer, self._module = trainer, trainer.lightning_module
+        self._trainer = trainer
+        self._module = trainer.lightning_module
         self._script = script_of(TORCH)
         self._update_rank = update_rank
         self._loops = internals.Loops(trainer)
@@ -121,7 +124,8 @@ class Fit:
 
     def loop(self) -> None:
         """Train for all remaining epochs. Lightning calls this instead of its own fit loop."""
-        trainer, loops = self._trainer, self._loops
+        trainer = self._trainer
+        loops = self._loops
         loops.set_up_data()
         # A joining worker may have skipped an earlier fit of this trainer, so its counters say nothing.
         if self._first_epoch is None and loops.has_nothing_to_do():
@@ -154,7 +158,8 @@ class Fit:
         loops.end_fit()
 
     def _train_epoch(self) -> None:
-        loops, combined = self._loops, self._loops.loader
+        loops = self._loops
+        combined = self._loops.loader
         length = self._trainer.num_training_batches
         data = batches = _Batches(combined, looks_ahead=length == math.inf)
         is_one_loader = combined.iterables is combined.flattened[0]
@@ -180,8 +185,10 @@ class Fit:
         self._update_rank()
 
     def _report_length(self) -> None:
-        trainer, progress = self._trainer, self._script.progress
-        length, ready = trainer.num_training_batches, self._loops.batches_begun
+        trainer = self._trainer
+        progress = self._script.progress
+        length = trainer.num_training_batches
+        ready = self._loops.batches_begun
         epochs = trainer.max_epochs - trainer.current_epoch if trainer.max_epochs >= 0 else math.inf
         steps = trainer.max_steps - trainer.global_step if trainer.max_steps >= 0 else math.inf
         left = min(epochs * length - ready, steps * trainer.accumulate_grad_batches)

@@ -10,7 +10,8 @@ from typing import Any
 
 from paramserver.base import import_optional
 
-NEW, OLD = "lightning.pytorch", "pytorch_lightning"
+NEW = "lightning.pytorch"
+OLD = "pytorch_lightning"
 """Lightning is published under two names, whose classes are unrelated."""
 pl = import_optional(
     OLD if find_spec(OLD) and not find_spec("lightning") else NEW,

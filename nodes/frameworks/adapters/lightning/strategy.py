@@ -151,7 +151,8 @@ class _Hooks:
         self._preparing.enter_context(host_first())  # for prepare_data()
 
     def _problems(self, trainer: Any) -> Iterator[str]:
-        module, settings = self.lightning_module, _script().settings
+        module = self.lightning_module
+        settings = _script().settings
         if len(self.parallel_devices) > 1 or self.num_nodes > 1:
             yield "several devices or nodes: pass devices=1, and start a worker for each device"
         if not module.automatic_optimization:
@@ -228,7 +229,8 @@ class _Hooks:
     @contextlib.contextmanager
     def without_collectives(self) -> Iterator[None]:
         """Let the broadcasts and barriers of a block return at once."""
-        before, self._avoids_collectives = self._avoids_collectives, True
+        before = self._avoids_collectives
+        self._avoids_collectives = True
         try:
             yield
         finally:
@@ -284,7 +286,8 @@ class _Hooks:
 
     def _update_rank(self, *, is_new: bool = False) -> None:
         """Let only the main worker's loggers work. Unless ``is_new``, they continue their files."""
-        script, ranked = _script(), pl.utilities.rank_zero_only
+        script = _script()
+        ranked = pl.utilities.rank_zero_only
         is_main = script.is_main if _has_joined() else script.is_local
         is_active = is_main and (self._in_script_setup or not script.is_catching_up)
         was_active = not ranked.rank

@@ -118,7 +118,9 @@ class StagingTrainer(Trainer):
     """
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        state, args, path = self.state, self.args, _checkpoint_path(self)
+        state = self.state
+        args = self.args
+        path = _checkpoint_path(self)
         best = state.best_model_checkpoint
         with staged(args.output_dir) as staging:
             self._staging: Path | None = staging

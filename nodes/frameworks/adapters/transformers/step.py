@@ -135,7 +135,8 @@ class TrainerSteps:
 
     def _backward(self, share: float, loss: Any, **options: Any) -> None:
         """Stand in for ``accelerator.backward``."""
-        run, accelerator = self._run, self._trainer.accelerator
+        run = self._run
+        accelerator = self._trainer.accelerator
         self._after_backward.close()
         loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
         if accelerator.scaler is not None:

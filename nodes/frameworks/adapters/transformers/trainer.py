@@ -123,7 +123,8 @@ def _continue_directories(trainer: Any) -> None:
 
 
 def _problems(trainer: Any) -> Iterator[str]:
-    args, classes = trainer.args, type(trainer).__mro__
+    args = trainer.args
+    classes = type(trainer).__mro__
     subclasses = classes[: classes.index(Trainer)]
     names = [one.__name__.removeprefix("Async") for one in subclasses if "trl" in one.__module__]
     if any(name.startswith(GENERATING_TRAINERS) for name in names):
@@ -215,7 +216,8 @@ class _ElasticTrainer(internals.PrivateOverrides):
         if self._training is None or not (self.is_in_train and self.control.should_evaluate):
             return super().evaluation_loop(*arguments, **options)
         self._training.run.synchronize()
-        output, script = super().evaluation_loop(*arguments, **options), script_of(TORCH)
+        output = super().evaluation_loop(*arguments, **options)
+        script = script_of(TORCH)
         numbers = {k: v for k, v in output.metrics.items() if isinstance(v, int | float)}
         numbers = script.from_main(f"evaluating step {self.state.global_step}", numbers)
         output.metrics.update(numbers)
@@ -228,7 +230,8 @@ class _ElasticTrainer(internals.PrivateOverrides):
 
         def call(event: str, wanted: Callable[[Any], bool]) -> Any:
             state.is_world_process_zero = state.is_local_process_zero = script.is_main
-            handler, result = copy.copy(self.callback_handler), control
+            handler = copy.copy(self.callback_handler)
+            result = control
             for callback in list(filter(wanted, handler.callbacks)):
                 handler.callbacks = [callback]
                 is_setup = event == "on_train_begin" and not (

@@ -178,7 +178,8 @@ async def _check_device(
 def _record_message(findings: Findings, record: DeviceRecord, message: dict[str, Any]) -> None:
     """Add a message of the probe process to a device's record, and show the progress."""
     if "device" in message:
-        record.device, info = message["device"], DeviceInfo(**message["device"])
+        record.device = message["device"]
+        info = DeviceInfo(**message["device"])
         findings.ok(f"{info}, driver {info.driver}; opened in {message['seconds']:.1f} s")
     elif "measurement" in message:
         record.measurements.append(Measurement(**message["measurement"]))

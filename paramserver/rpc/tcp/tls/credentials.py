@@ -78,7 +78,8 @@ class Credentials:
         if self._site is not None and (current := _file_versions(self._site)) != self._loaded:
             try:
                 self._contexts = _site_contexts(self._site)
-                self._loaded, self._reload_error = current, ""
+                self._loaded = current
+                self._reload_error = ""
             except ConfigurationError as error:  # such as a new certificate beside the old key
                 # The next connection tries again: the cause may pass, like too many open files.
                 if str(error) != self._reload_error:
@@ -123,7 +124,8 @@ class Credentials:
             other_key = alert[1] == "DECRYPT_ERROR" or (is_client and alert[1] == "UNKNOWN_CA")
             text = f"{remote} rejected the certificate of {me.name}: {describe(error)}"
         elif error.reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-            other_key, text = False, f"{remote} presented no certificate to {me.name}"
+            other_key = False
+            text = f"{remote} presented no certificate to {me.name}"
         else:
             return None
         if self._site is not None:
@@ -167,10 +169,8 @@ def _first_certificate(chain: str) -> str:
 
 def _new_contexts(certificate: str) -> Contexts:
     """Return contexts that require TLS 1.3 and a peer certificate. No authority is loaded yet."""
-    client, server = (
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-    )
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     for context in (client, server):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # all peers have the same rights, at any address
@@ -214,7 +214,9 @@ def _file_versions(tls: TlsConfig) -> object:
 
 
 def _site_contexts(tls: TlsConfig) -> Contexts:
-    ca, certificate, key = tls.ca_file, tls.cert_file, tls.key_file
+    ca = tls.ca_file
+    certificate = tls.cert_file
+    key = tls.key_file
     assert ca is not None
     assert certificate is not None
     assert key is not None

@@ -65,7 +65,8 @@ class TlsSession:
     def __init__(self, transport: asyncio.Transport, on_writable: Callable[[], None]) -> None:
         self._transport = transport
         self._on_writable = on_writable
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._ssl: ssl.SSLObject | None = None
         self._queue: deque[memoryview] = deque()
         self._queued = 0
@@ -152,7 +153,10 @@ class TlsSession:
             ssl.SSLError: A record was altered, or the remote end sent an alert.
             EOFError: The remote end closed the session.
         """
-        tls, incoming, size, filled = self._ssl, self._incoming, len(view), 0
+        tls = self._ssl
+        incoming = self._incoming
+        size = len(view)
+        filled = 0
         assert tls is not None
         try:
             while filled < size and (incoming.pending or tls.pending()):
@@ -195,7 +199,8 @@ class TlsSession:
 
     def flush(self) -> None:
         """Resume sending after the transport's buffer has drained, or after a pause for `MAX_BURST`."""
-        self._burst, self._resuming = 0, None
+        self._burst = 0
+        self._resuming = None
         self._send_queued()
         if self._closing and not self._queue:
             # Closed from within resume_writing(), asyncio's transport would end twice.
@@ -212,7 +217,8 @@ class TlsSession:
 
     def _encrypt_chunk(self) -> None:
         assert self._ssl is not None
-        queue, size = self._queue, 0
+        queue = self._queue
+        size = 0
         while queue and size < self._chunk_size:
             piece = queue.popleft()
             room = self._chunk_size - size

@@ -39,7 +39,8 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
     Raises:
         Evicted: This incarnation was evicted from a run that continues.
     """
-    group, checkpoints = run.replicas, run.checkpoints
+    group = run.replicas
+    checkpoints = run.checkpoints
     if not run.finished:
         run.workers.raise_if_evicted(peer)
     previews = group.previews
@@ -64,9 +65,11 @@ def plan_state(run: ScriptRun, peer: PeerId) -> PlanState:
 
 def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float) -> None:
     """Update a script's run with the progress, metrics and outcome that a worker has reported."""
-    group, statistics = run.replicas, run.statistics
+    group = run.replicas
+    statistics = run.statistics
     group.progress[worker.id] = progress._replace(records=[], published=None)
-    worker.speed, worker.step = progress.speed or worker.speed, progress.step
+    worker.speed = progress.speed or worker.speed
+    worker.step = progress.step
     worker.examples = progress.examples
     if run.finished:
         return
@@ -89,7 +92,8 @@ def record(run: ScriptRun, worker: Worker, progress: ReplicaProgress, now: float
         del group.newcomers[worker.id]
         group.has_rejected = False
     if progress.published is not None:
-        group.published, group.published_at = progress.published, progress.published_at
+        group.published = progress.published
+        group.published_at = progress.published_at
     if progress.unpublished:
         _evict_joiners(run, "the state for it could not be uploaded", now)
     if progress.restart_obstacle is not None and group.lacks_main:
@@ -153,17 +157,20 @@ def _check_metrics(run: ScriptRun, one: ScriptRecord, now: float) -> ScriptRecor
 
 def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
     """Count a record, unless the previous source has already reported it."""
-    statistics, group = run.statistics, run.replicas
+    statistics = run.statistics
+    group = run.replicas
     run.revision += 1
     if one.kind == "epoch":
         if one.epoch > statistics.epochs_done:
-            statistics.epochs_done, statistics.epoch_examples = one.epoch, statistics.examples
+            statistics.epochs_done = one.epoch
+            statistics.epoch_examples = statistics.examples
             statistics.report_epoch(MetricSums(1, one.metrics), run.journal, now)
     elif one.step < statistics.steps:
         return
     elif one.kind == "step":
         result = MetricSums.of_means(one.metrics, one.examples)
-        statistics.steps, statistics.reported_rate = one.step, one.learning_rate
+        statistics.steps = one.step
+        statistics.reported_rate = one.learning_rate
         statistics.count_steps(result, one.examples, now)
         group.record_step(one.examples, one.max_microbatches)
         run.batch_size = group.examples or run.batch_size
@@ -173,7 +180,8 @@ def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
     else:
         last = statistics.last_validation
         if last is None or (last["steps"], last["metrics"]) != (one.step, one.metrics):
-            epoch, metrics = statistics.epochs_done, dict(one.metrics)
+            epoch = statistics.epochs_done
+            metrics = dict(one.metrics)
             last = {"epoch": epoch, "steps": one.step, "metrics": metrics}
             statistics.last_validation = last
             statistics.count_validation(MetricSums.of_means(metrics, 1))
@@ -197,7 +205,8 @@ def follow_workers(run: ScriptRun, now: float) -> None:
 
     Call this after every event. If no worker with the script's state is left, the attempt ends.
     """
-    group, workers = run.replicas, run.workers
+    group = run.replicas
+    workers = run.workers
     is_starting = group.plan is None or not (run.spec.resumed or run.statistics.steps)
     if run.finished or (group.plan is None and not _found(run, now)):
         return
@@ -247,7 +256,9 @@ def _evict_dependents(run: ScriptRun, plan: ReplicaPlan, now: float) -> None:
 
 def _found(run: ScriptRun, now: float) -> bool:
     """Start the attempt with one worker once enough have arrived; return True if it has started."""
-    group, workers, spec = run.replicas, run.workers, run.spec
+    group = run.replicas
+    workers = run.workers
+    spec = run.spec
     arrived = [worker for peer, worker in workers.active.items() if peer in group.progress]
     if not arrived or (spec.resumed and run.phase is Phase.INITIALIZE):
         return False
@@ -265,7 +276,8 @@ def _found(run: ScriptRun, now: float) -> bool:
 
 def _choose_founder(run: ScriptRun, arrived: list[Worker], now: float) -> Worker | None:
     """Return the attempt's first worker, or None to wait for one that is fit to be the main worker."""
-    progress, spec = run.replicas.progress, run.spec
+    progress = run.replicas.progress
+    spec = run.spec
     able = [worker for worker in arrived if not progress[worker.id].skipped_setup]
     # Nothing checks a founder, so a worker that has failed to be admitted is the last resort.
     preferred = [worker for worker in able if not progress[worker.id].is_deferred]
@@ -335,7 +347,8 @@ def _waiting(run: ScriptRun, peers: Iterable[PeerId], now: float) -> list[Replic
 
 def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
     """Yield the workers that have exited, or whose silence delays others, each with the reason."""
-    group, spec = run.replicas, run.spec
+    group = run.replicas
+    spec = run.spec
     for peer, reason in run.workers.timed_out(now):
         worker = run.workers.active[peer]
         # This peer closes a connection that has been silent for longer, as when a script has the GIL.
@@ -356,11 +369,13 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
 
 def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
     """Mark the replicas for which others wait, and yield those that have taken too long."""
-    group, spec = run.replicas, run.spec
+    group = run.replicas
+    spec = run.spec
     waiting = _waiting(run, group.starts, now)
     confirmed = group.confirmed
     for peer in group.starts:
-        own, worker = group.progress[peer], run.workers.active[peer]
+        own = group.progress[peer]
+        worker = run.workers.active[peer]
         # Evicting the last confirmed replica would not help the newcomers that wait for it.
         is_needed = confirmed == [peer]
         if own.failing > spec.timeout and not is_needed and any(not one.failing for one in waiting):
@@ -381,9 +396,11 @@ def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
 
 def _time_limit(run: ScriptRun, peer: PeerId) -> float:
     """Return the seconds for which a replica's current activity may keep the others waiting."""
-    group, timeout = run.replicas, run.spec.recovery_timeout
+    group = run.replicas
+    timeout = run.spec.recovery_timeout
     assert group.plan is not None
-    own, reports = group.progress[peer], group.progress.values()
+    own = group.progress[peer]
+    reports = group.progress.values()
     # Nobody would repeat what only the main worker does, such as a validation. Holds have a bound.
     if own.holding or (own.activity == "script" and peer == group.plan.main):
         return math.inf

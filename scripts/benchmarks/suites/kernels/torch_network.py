@@ -107,7 +107,8 @@ def _build_module(torch: Any, layer: BaseLayer) -> Any:
 
 def _compute(torch: Any, layer: BaseLayer, module: Any, inputs: list[Any]) -> Any:
     """Return a layer's output before its activation."""
-    x, functional = inputs[0], torch.nn.functional
+    x = inputs[0]
+    functional = torch.nn.functional
     match layer:
         case Dense():
             return module(x.reshape(len(x), *layer.outputs[:-1], layer.width))

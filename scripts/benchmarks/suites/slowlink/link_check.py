@@ -21,7 +21,8 @@ from scripts.benchmarks.suites.slowlink.settings import RATE, RTT
 
 PORT = 7100
 PINGS = 11
-WARMUP_SECONDS, WINDOW_SECONDS = 1.0, 1.5
+WARMUP_SECONDS = 1.0
+WINDOW_SECONDS = 1.5
 """The warm-up covers TCP's slow start."""
 
 
@@ -87,7 +88,8 @@ def _connect(address: str) -> None:
             times.append(time.monotonic() - start)
         connection.sendall(b"!")
         for seconds in (WARMUP_SECONDS, WINDOW_SECONDS):
-            start, received = time.monotonic(), 0
+            start = time.monotonic()
+            received = 0
             while (elapsed := time.monotonic() - start) < seconds:
                 received += len(connection.recv(1 << 20))
         print(json.dumps({"rtt": statistics.median(times), "rate": 8 * received / elapsed}))

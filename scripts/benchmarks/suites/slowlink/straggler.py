@@ -30,7 +30,8 @@ from scripts.benchmarks.suites.slowlink.settings import (
 from scripts.benchmarks.suites.steady_run import Period
 
 CASE = Case("straggler", "steps/s", 1.0, target=STRAGGLER_TARGET)
-WARMUP_ROUNDS, TIMED_ROUNDS = 1, 4
+WARMUP_ROUNDS = 1
+TIMED_ROUNDS = 4
 """In units of the time that a fast worker computes between two synchronizations of a weight."""
 
 
@@ -42,7 +43,8 @@ class EmulatedDiloco(EmulatedTask):
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Describe the run."""
-        plain, config = super().spec(name, workers, microbatches), DilocoConfig()
+        plain = super().spec(name, workers, microbatches)
+        config = DilocoConfig()
         table = TableSpec(
             size=self.weights,
             optimizer=config.build_optimizer(),

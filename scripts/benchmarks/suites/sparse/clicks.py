@@ -28,9 +28,11 @@ from scripts.benchmarks.suites.sparse.vowpal_baseline import CANDIDATES, PACKAGE
 SIZES = {"train": 1_000_000, "validation": 50_000, "test": 100_000}
 QUICK_DIVISOR = 50
 ROUNDS = 3
-BATCH, QUICK_BATCH = 6250, 250
+BATCH = 6250
+QUICK_BATCH = 250
 """They divide the training rows. The examples of a shorter last step would weigh more."""
-RATES, INITIAL_ACCUMULATOR = ((0.0, 0.1), (0.95, 0.03)), 5.0
+RATES = ((0.0, 0.1), (0.95, 0.03))
+INITIAL_ACCUMULATOR = 5.0
 """AdaGrad's rate from each fraction of the steps on, and its accumulator for summed gradients.
 
 They were chosen on the validation split. The lower rate removes the noise that large steps leave.
@@ -56,7 +58,8 @@ async def run(settings: Settings, reporter: Reporter) -> None:
     cases = [entry for entry in CASES if reporter.selects(entry[0])]
     if not cases or not is_installed(PACKAGE, reporter):
         return
-    sizes, cores = _sizes(settings), tuple(dict.fromkeys(settings.pair))
+    sizes = _sizes(settings)
+    cores = tuple(dict.fromkeys(settings.pair))
     clusters = dict.fromkeys(cluster for _, cluster, _ in cases)
     with TemporaryDirectory(prefix="bench-") as scratch:
         directory = Path(scratch)
@@ -142,7 +145,8 @@ async def _train(
     toml = json.JSONEncoder(ensure_ascii=False, separators=(", ", " = ")).encode
     text = "".join(f"{key} = {toml(value)}\n" for key, value in keys.items())
     await asyncio.to_thread(recipe.write_text, text, "utf-8")
-    env, start = {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}, time.perf_counter()
+    env = {**os.environ, DIRECTORY_VARIABLE: f"{directory}/blocks"}
+    start = time.perf_counter()
     async with running(Job(str(recipe)).command(), cores, env) as run:
         result = await run.result()
         seconds = time.perf_counter() - start

@@ -250,11 +250,13 @@ class ScriptScenario:
             if faults and rng.random() < 0.4:
                 at = faults[-1].at + rng.uniform(0.0, 0.1)
             seconds = rng.choice((0.1, 0.5, 2.0)) * timeout * rng.uniform(0.5, 1.0)
-            kind, (target, other) = rng.choice(FAULT_KINDS), rng.sample(["host", *names], 2)
+            kind = rng.choice(FAULT_KINDS)
+            target, other = rng.sample(["host", *names], 2)
             target = other if kind == TERMINATE and target == "host" else target
             faults.append(Fault(kind, at, seconds, target, other))
         if rng.random() < 0.1:  # all workers die, or leave
-            kind, at = rng.choice(("crash", TERMINATE)), rng.uniform(0.1, duration)
+            kind = rng.choice(("crash", TERMINATE))
+            at = rng.uniform(0.1, duration)
             faults += [Fault(kind, at, rng.uniform(0.1, 2.0), name, name) for name in workers]
         interrupts = rng.randrange(1, steps) if rng.random() < 0.25 else None
         scenario = cls(

@@ -36,7 +36,8 @@ JOBS = [("train", "digits", *AUTO), ("run", *AUTO, "fit.py")]
 def test_a_copied_run_is_finished_only_with_its_model(tmp_path: Path, origin: str) -> None:
     recipe = recipe_of()
     result = Result("run", "recipe", "done", output=origin, settings=recipe.dump())
-    result.model_file, result.checkpoint = f"{origin}/{MODEL_FILE}", f"{origin}/checkpoints/last"
+    result.model_file = f"{origin}/{MODEL_FILE}"
+    result.checkpoint = f"{origin}/checkpoints/last"
     result.write(tmp_path)
     assert finished_result(tmp_path, tmp_path, recipe) is None
     (tmp_path / MODEL_FILE).write_bytes(b"model")
@@ -115,7 +116,8 @@ def test_no_other_command_takes_a_run_without_its_log_for_empty(
     tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     (output := tmp_path / "out").mkdir()
-    found, before = lose_the_log(save(output, 1)), contents(output)
+    found = lose_the_log(save(output, 1))
+    before = contents(output)
     assert found in error_line(run_in_process("paramserver", "train", *options, cwd=tmp_path), 2)
     assert contents(output) == before
 

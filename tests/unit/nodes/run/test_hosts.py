@@ -31,7 +31,8 @@ def place(
 
 def workers(peers: Peers) -> list[tuple[str | None, ...]]:
     """Return each worker's host, GPU and number of threads."""
-    job, variables = peers.job, ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")
+    job = peers.job
+    variables = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")
     return [
         (job.hosts.placement[name], *map(job.commands[name].environment.get, variables))
         for name in job.commands

@@ -12,8 +12,11 @@ from paramserver.config.sections import ClusterConfig
 
 @pytest.mark.parametrize(("least", "own", "awaited"), [(3, False, 3), (1, False, 2), (3, True, 2)])
 def test_min_workers_applies_in_an_existing_cluster(least: int, own: bool, awaited: int) -> None:
-    launch, plan, driver = mock.MagicMock(), mock.Mock(), mock.Mock()
-    launch.peers.workers, launch.peers.shards = frozenset("ab"), frozenset()
+    launch = mock.MagicMock()
+    plan = mock.Mock()
+    driver = mock.Mock()
+    launch.peers.workers = frozenset("ab")
+    launch.peers.shards = frozenset()
     launch.peers.configure_mock(min_workers=2, min_shards=1)
     cluster = ClusterConfig(workers=2, min_workers=least)
     with mock.patch(

@@ -55,7 +55,8 @@ async def repeated(count: int, error: BaseException | None = None) -> AsyncItera
     ids=str,
 )
 async def test_any_list_of_floats_is_read(file: Path, kind: pa.DataType) -> None:
-    ids, weights = pa.array([0, 2**63, 2**64 - 1], pa.uint64()), pa.array([ROW] * 3).cast(kind)
+    ids = pa.array([0, 2**63, 2**64 - 1], pa.uint64())
+    weights = pa.array([ROW] * 3).cast(kind)
     pq.write_table(pa.table({"weights": weights, "other": [None] * 3, "id": ids}), file)
     assert await read(file) == [(0, ROW), (-(2**63), ROW), (-1, ROW)]
 

@@ -68,10 +68,11 @@ async def test_retry_follows_moved_slices_with_the_same_sequence_number(
             old.reply = applied
             raise rejection
 
-        old.reply, new.reply = move, applied
+        old.reply = move
+        new.reply = applied
         result = await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert result.slices == SLICES
-        first, second, third = *old.requests, *new.requests
+        first, second, third = old.requests + new.requests
         assert {one.sequence for one in (first, second, third)} == {0}
         assert [one[:2] for one in third.slices] == [(index, 2) for index in range(8)]
         assert [one[:2] for one in second.slices] == [(index, 2) for index in range(8, 16)]
@@ -91,7 +92,8 @@ async def test_retry_after_regrouping_keeps_its_ticket() -> None:
         def forget(message: Push) -> PushReply:
             raise StaleSequence("this worker was forgotten", forgotten=True, ticket=9)
 
-        old.reply, new.reply = work, applied
+        old.reply = work
+        new.reply = applied
         with pytest.raises(StaleSequence):
             await table(pool, maps, 2.0).push(np.ones(SIZE, np.float32))
         assert [one.ticket for one in old.requests] == [0, 0]

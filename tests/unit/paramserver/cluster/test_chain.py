@@ -28,7 +28,8 @@ def sent(replica: Replica[str], now: float = 0.0) -> Batch[str]:
 
 
 def test_changes_are_batched_while_a_batch_is_in_flight() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     assert first.append("x") == 1
     one = sent(first)
     first.append("y")
@@ -42,7 +43,9 @@ def test_changes_are_batched_while_a_batch_is_in_flight() -> None:
 
 
 def test_change_commits_once_the_tail_has_it() -> None:
-    first, second, third = primary(), backup(successor=C), backup()
+    first = primary()
+    second = backup(successor=C)
+    third = backup()
     first.append("x")
     one = sent(first)
     assert second.receive(one) == ("x",)
@@ -58,7 +61,8 @@ def test_change_commits_once_the_tail_has_it() -> None:
 
 
 def test_heartbeat_renews_the_lease_without_pending_changes() -> None:
-    first, second = primary(), backup()
+    first = primary()
+    second = backup()
     first.append("x")
     assert first.next_heartbeat(0.0) is None, "no ack was requested"
     first.request_ack()
@@ -72,7 +76,8 @@ def test_heartbeat_renews_the_lease_without_pending_changes() -> None:
 
 
 def test_new_primary_resends_uncommitted_changes() -> None:
-    second, third = backup(successor=C), backup()
+    second = backup(successor=C)
+    third = backup()
     second.receive(Batch(1, 1, 0, 2, ("x", "y")))
     with pytest.raises(Moved, match="is not the primary"):
         second.append("z")
@@ -99,7 +104,8 @@ def test_duplicate_batch_is_ignored_and_gap_is_rejected() -> None:
 
 
 def test_joining_replica_catches_up_from_a_snapshot() -> None:
-    first, joining = primary(successor=None), Replica[str](Position(2, ReplicaRole.JOINING))
+    first = primary(successor=None)
+    joining = Replica[str](Position(2, ReplicaRole.JOINING))
     first.append("x")
     assert first.commit_index == 1
     first.reconfigure(Position(2, ReplicaRole.PRIMARY, B, successor_joining=True))

@@ -15,7 +15,8 @@ from paramserver.base.identity import PeerId
 from paramserver.cluster.chain import READ_LEASE_DURATION, Batch, Position, Replica, ReplicaRole
 from paramserver.errors import Moved, NotReady
 
-PICK, FAULT = st.integers(0, 999), st.booleans()
+PICK = st.integers(0, 999)
+FAULT = st.booleans()
 
 
 @dataclass(frozen=True)
@@ -211,7 +212,8 @@ class Chains(RuleBasedStateMachine):
     @rule(pick=PICK, fault=FAULT)
     def promote(self, pick: int, fault: bool) -> None:
         """Promote the joining replica or end the handoff, if a successor has caught up."""
-        replica, joining = self.pick_member(pick).replica, self.map.joining
+        replica = self.pick_member(pick).replica
+        joining = self.map.joining
         if replica.successor_caught_up and replica.position.chain_version == self.map.chain_version:
             if replica.position.successor_joining:
                 assert joining == replica.position.successor is not None
@@ -232,7 +234,8 @@ class Chains(RuleBasedStateMachine):
                 member is not None
                 and cluster_map.chain_version > member.replica.position.chain_version
             ):
-                member.log, member.pending_acks = [], []
+                member.log = []
+                member.pending_acks = []
                 del self.members[who]  # the replica and its data are gone
             return
         position = cluster_map.position(who)

@@ -163,10 +163,13 @@ class Hash(Operation):
     @override
     def apply(self, value: Strings | Tokens | Doubles, report: ValueCounts) -> list[Value]:
         if isinstance(value, Tokens):
-            strings, rows, row_count = value.strings, value.rows, value.row_count
+            strings = value.strings
+            rows = value.rows
+            row_count = value.row_count
         else:
             strings = _as_strings(value)
-            rows, row_count = np.arange(len(strings.codes)), len(strings.codes)
+            rows = np.arange(len(strings.codes))
+            row_count = len(strings.codes)
         buckets = (hash_strings(strings.dictionary) % np.uint64(self.features)).astype(np.int64)
         buckets[to_mask(strings.dictionary.is_null())] = -1
         return [count_entries(row_count, rows, buckets[strings.codes], self.features)]

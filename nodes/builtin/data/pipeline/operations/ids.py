@@ -78,7 +78,8 @@ class MakeIds(Operation):
             return Input(name=self.column, kind="id").read_ids(pa.array(value), report)
         if (missing := np.isnan(value.values)).any():  # absent, like any other index
             known = ~missing
-            rows, ids = value.rows[known], value.indices[known]
+            rows = value.rows[known]
+            ids = value.indices[known]
             return Ragged.from_rows(value.row_count, rows, ids, value.values[known])
         return value
 

@@ -60,7 +60,8 @@ class Vector(Operation):
 
     @override
     def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
-        lengths, length = np.diff(value.indptr), len(self.centers)
+        lengths = np.diff(value.indptr)
+        length = len(self.centers)
         if (bad := (lengths != length) & (lengths > 0)).any():
             problem = f"has a list of length {lengths[bad.argmax()]}, not {length}"
             report.reject(self.column, np.flatnonzero(bad), problem)
@@ -96,7 +97,8 @@ class Summarize(Operation):
     @override
     def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
         known = ~np.isnan(value.values)
-        rows, items = value.rows[known], value.values[known]
+        rows = value.rows[known]
+        items = value.values[known]
         count = np.bincount(rows, minlength=value.row_count).astype(np.float64)
         mean = np.bincount(rows, items, value.row_count) / np.where(count > 0, count, np.nan)
         low, high = np.full((2, value.row_count), np.nan)
@@ -139,7 +141,8 @@ class SelectSparse(Operation):
         indices, codes, counts = np.unique(
             value.indices[nonzero], return_inverse=True, return_counts=True
         )
-        low, high = np.full(len(indices), np.inf), np.zeros(len(indices))
+        low = np.full(len(indices), np.inf)
+        high = np.zeros(len(indices))
         np.minimum.at(low, codes, magnitudes[nonzero])
         np.maximum.at(high, codes, magnitudes[nonzero])
         frequent = np.argsort(-counts, kind="stable")[: step.max_features]

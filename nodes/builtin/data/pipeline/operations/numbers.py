@@ -48,7 +48,8 @@ def present(values: Doubles, column: str) -> Doubles:
 
 def is_constant(values: Doubles) -> bool:
     """Return True if values, none of them missing, are equal up to rounding."""
-    low, high = float(values.min()), float(values.max())
+    low = float(values.min())
+    high = float(values.max())
     return high - low <= max(CONSTANT_TOLERANCE * max(-low, high), 1e-150)
 
 
@@ -140,7 +141,8 @@ class Clip(_NumberOperation):
     @override
     def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         value = present(value, column)
-        low, high = step.min, step.max
+        low = step.min
+        high = step.max
         if step.quantiles is not None:
             low, high = np.quantile(value, step.quantiles).tolist()
         seen = (float(value.min()), float(value.max()))
@@ -174,9 +176,11 @@ class Scale(_NumberOperation):
             return cls.model_validate(keys)
         value = present(value, column)
         if step.type == "standardize":
-            center, spread = value.mean(), value.std()
+            center = value.mean()
+            spread = value.std()
         elif step.type == "min_max":
-            center, spread = value.min(), np.ptp(value)
+            center = value.min()
+            spread = np.ptp(value)
         else:
             low, center, high = np.quantile(value, [0.25, 0.5, 0.75])
             spread = value.std() if is_constant(np.array([low, high])) else high - low

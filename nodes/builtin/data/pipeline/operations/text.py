@@ -53,7 +53,8 @@ class Tokenize(Operation):
         rows, words = self._split(value.decode())
         ngrams = _word_ngrams if self.unit == "word" else _char_ngrams
         parts = [ngrams(rows, words, length) for length in self.ngrams]
-        codes, first = [], 0
+        codes = []
+        first = 0
         for _, strings in parts:
             codes.append(strings.codes + first)
             first += len(strings.dictionary)

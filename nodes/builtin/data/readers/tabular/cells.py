@@ -46,7 +46,8 @@ PROBED_CELLS = 100
 """The number of cells on which a cast is tried first, because Arrow is slow to reject many cells."""
 
 # Building these arguments would take longer than applying them to a short column.
-_TO_INTEGERS, _TO_FLOATS = pc.CastOptions(pa.int64()), pc.CastOptions(pa.float64())
+_TO_INTEGERS = pc.CastOptions(pa.int64())
+_TO_FLOATS = pc.CastOptions(pa.float64())
 _EMPTY = pa.scalar("")
 _MISSING_TOKENS = pa.array(sorted(MISSING_TOKENS))
 _NUMBER = re.compile(r"(?i)^[+-]?((\d+(\.\d*)?|\.\d+)(e[+-]?\d+)?|inf|infinity|nan)$", re.ASCII)

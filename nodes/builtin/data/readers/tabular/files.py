@@ -98,7 +98,8 @@ class Files:
 
     def check_unchanged(self) -> None:
         """Raise a `DataError` if a file was modified, added or removed since it was listed."""
-        now, before = self._list(), self._versions
+        now = self._list()
+        before = self._versions
         if changed := [str(file) for file in before | now if now.get(file) != before.get(file)]:
             raise DataError(
                 f"{join_first(changed)}: changed while it was being read: try again when it is "
@@ -128,7 +129,8 @@ class Files:
         return next((kind for kind in kinds if kind in TABULAR_FORMATS), "csv")
 
     def _open(self, file: Path, first: PartReader | None) -> PartReader:
-        options, kind = self._options, self._kind_of(file)
+        options = self._options
+        kind = self._kind_of(file)
         folders = file.relative_to(pattern_root(self._path)).parts[:-1]
         pairs = (name.split("=", 1) for name in folders if "=" in name)
         keys = {unquote(key): unquote(value) for key, value in pairs}
@@ -154,7 +156,9 @@ class _Partition:
     def __init__(self, part: PartReader, keys: Mapping[str, str]) -> None:
         self._part = part
         self._keys = keys
-        self.name, self.named, self.names = part.name, part.named, (*keys, *part.names)
+        self.name = part.name
+        self.named = part.named
+        self.names = (*keys, *part.names)
 
     def __getattr__(self, name: str) -> object:
         """Return what only some readers have, such as `decimal_comma`."""

@@ -81,7 +81,9 @@ class ParsedRows:
         selection: Selection,
         options: ReadOptions,
     ) -> None:
-        self.name, self._selection, self._options = name, selection, options
+        self.name = name
+        self._selection = selection
+        self._options = options
         self.named = next(part.named for part in parts if not isinstance(part, DataError))
         self.categorical = {name for part in parts for name in getattr(part, "categorical", ())}
         self._types = {
@@ -151,7 +153,8 @@ class ParsedRows:
         first = next(self.batches())
         size = min(sample_size(len(first), first.nbytes, max_rows), self.rows)
         chosen = np.sort(np.random.default_rng(0).choice(self.rows, size, replace=False))
-        batches, seen = [], 0
+        batches = []
+        seen = 0
         for batch in self.batches():
             start, stop = np.searchsorted(chosen, [seen, seen + len(batch)])
             batches.append(batch.take(chosen[start:stop] - seen))
@@ -177,13 +180,15 @@ class ParsedRows:
     def _scan(self, part: PartReader) -> None:
         self._parts.append(part)
         self._starts.append(self.rows)
-        present, exact = set(part.names), {*self._selection.text, *self._selection.exact}
+        present = set(part.names)
+        exact = {*self._selection.text, *self._selection.exact}
         batches = part.scan([name for name in self._types if name in present], self._reject, exact)
         # The reader of a CSV file has converted them already.
         has_commas = self._options.config.decimal == "," and not hasattr(part, "commas")
         commas = DecimalCommas(part.name, self._options) if has_commas else None
         for batch in islice(batches, 1 if self._selection.head else None):
-            columns, unsupported = {}, {}
+            columns = {}
+            unsupported = {}
             for name in self._types:
                 raw = batch.column(name) if name in present else pa.nulls(batch.num_rows)
                 try:

@@ -58,8 +58,10 @@ class TabularData:
     """
 
     def __init__(self, origin: Origin, options: ReadOptions) -> None:
-        self._origin, self._options = origin, options
-        self.name, self.files = origin.name, origin.files
+        self._origin = origin
+        self._options = options
+        self.name = origin.name
+        self.files = origin.files
 
     @cached_property
     def names(self) -> tuple[str, ...]:

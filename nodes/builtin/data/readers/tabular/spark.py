@@ -99,7 +99,8 @@ def stream_frame(frame: Any) -> Iterator[pa.RecordBatch]:
     if frame.isStreaming:
         raise DataError("cannot train on a streaming DataFrame: write it to a table, and read that")
     select_columns(frame, frame.columns)
-    undecided, sparse = vector_columns(frame), dict[str, bool]()
+    undecided = vector_columns(frame)
+    sparse = dict[str, bool]()
     with translate_spark_errors("Spark failed to compute the DataFrame", DataError):
         for batch in _fetch(frame):
             for name in (name for name in undecided if name not in sparse):

@@ -29,7 +29,10 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         DataError: An item is not a data frame, the types of a column conflict, or there are no rows.
         NotReady: The disk is full.
     """
-    spool, schema, rows, size = Spool(scratch), pa.schema([]), 0, 1
+    spool = Spool(scratch)
+    schema = pa.schema([])
+    rows = 0
+    size = 1
     categorical: set[str] = set()
     try:
         for item in stream:
@@ -42,7 +45,8 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
                 schema = pa.unify_schemas([schema, frame.schema], promote_options="permissive")
             except pa.ArrowException as error:
                 raise DataError(f"{name}: the types change at row {rows:,}: {error}") from None
-            rows, size = rows + len(frame), size + frame.nbytes
+            rows = rows + len(frame)
+            size = size + frame.nbytes
             for batch in frame.to_batches():
                 spool.append(batch)
         if not rows:
@@ -80,13 +84,15 @@ def _encoded(
 
 def _regroup(spool: Spool, schema: pa.Schema, rows: int) -> Iterator[pa.Table]:
     """Yield the spooled rows with the types of ``schema``, ``rows`` at a time."""
-    pending, count = [schema.empty_table()], 0
+    pending = [schema.empty_table()]
+    count = 0
     for batch in spool:
         pending.append(pa.table(batch))
         count += len(batch)
         while count >= rows:
             frame = pa.concat_tables(pending, promote_options="permissive")
             yield frame.slice(0, rows)
-            pending, count = [frame.slice(rows)], count - rows
+            pending = [frame.slice(rows)]
+            count = count - rows
     if count:
         yield pa.concat_tables(pending, promote_options="permissive")

@@ -161,7 +161,8 @@ class KubernetesLauncher:
         exists.
         """
         for peers in group_peers(names):
-            name, limit = f"{self._run}-{self._submitted}", _Deadline(time.monotonic())
+            name = f"{self._run}-{self._submitted}"
+            limit = _Deadline(time.monotonic())
             self._submitted += 1
             created = self._create_job(peers, name)
             self._api.request("POST", "secrets", secret_manifest(created, bootstrap))
@@ -228,7 +229,8 @@ class KubernetesLauncher:
 
     def stop(self) -> None:
         """Delete the Jobs. The garbage collector then deletes their pods and Secrets."""
-        submitted, self._submitted = self._submitted, 0
+        submitted = self._submitted
+        self._submitted = 0
         try:
             if submitted:
                 options = {"propagationPolicy": "Background"}

@@ -14,7 +14,8 @@ SIGNAL_BASE = 128
 
 def pod_status(pod: Manifest) -> PeerStatus:
     """Return the status of the peer that a pod runs."""
-    status, host = pod.get("status", {}), pod["spec"].get("nodeName")
+    status = pod.get("status", {})
+    host = pod["spec"].get("nodeName")
     conditions = {one["type"]: one for one in status.get("conditions", ())}
     disrupted = conditions.get("DisruptionTarget", {})
     disruption = disrupted.get("reason", "") if disrupted.get("status") == "True" else ""

@@ -67,7 +67,8 @@ class RayLauncher:
         if settings.wait_for_nodes:
             return host
         nodes, _ = cluster.read_state()
-        config, totals = cluster.read_autoscaler_config(), [node.total for node in nodes]
+        config = cluster.read_autoscaler_config()
+        totals = [node.total for node in nodes]
         needs = [self._need(name) for name in self._job.commands][: self._job.min_peers]
         if "available_node_types" not in config and not any(node.autoscaled for node in nodes):
             check_capacity(totals, needs, "add nodes and set launch.ray.wait_for_nodes=true")
@@ -79,7 +80,8 @@ class RayLauncher:
         return host
 
     def _need(self, name: str) -> Resources:
-        gpus, memory = self._job.commands[name].gpus, self._job.config.memory
+        gpus = self._job.commands[name].gpus
+        memory = self._job.config.memory
         need = {"CPU": self._job.cpus, "GPU": gpus, "memory": memory}
         return {resource: amount for resource, amount in need.items() if amount}
 
@@ -174,7 +176,9 @@ class RayLauncher:
         """
         import ray
 
-        call, peer.call, host = peer.call, None, peer.status.host
+        call = peer.call
+        peer.call = None
+        host = peer.status.host
         try:
             reply = ray.get(call, timeout=cluster.REQUEST_TIMEOUT)
         except ray.exceptions.RayError as error:
@@ -208,7 +212,9 @@ class RayLauncher:
     def _release(peer: _Peer) -> None:
         import ray
 
-        actor, peer.actor, peer.call = peer.actor, None, None
+        actor = peer.actor
+        peer.actor = None
+        peer.call = None
         if actor is not None and ray.is_initialized():
             with contextlib.suppress(ray.exceptions.RayError, ValueError):  # Ray no longer has it
                 ray.kill(actor)

@@ -58,7 +58,8 @@ def choose_nodes(
         needs: The resources of each new peer, by name, in order of priority.
         used: The node of each peer that already runs.
     """
-    peers, chosen = Counter(used), {}
+    peers = Counter(used)
+    chosen = {}
     free = {node.id: dict(node.available) for node in nodes}
     for name, need in needs.items():
         ranks = [

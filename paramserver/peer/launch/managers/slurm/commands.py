@@ -82,7 +82,8 @@ def peer_script(job: LaunchJob, name: str, *bootstrap: str) -> str:
         name: The peer's name.
         bootstrap: The option that tells the peer where to find its secret.
     """
-    command, setup = job.commands[name], job.config.slurm.setup
+    command = job.commands[name]
+    setup = job.config.slurm.setup
     variables = [f"{key}={value}" for key, value in command.environment.items()]
     lines = [
         "#!/bin/bash",

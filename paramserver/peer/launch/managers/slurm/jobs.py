@@ -29,7 +29,8 @@ from paramserver.peer.launch.managers.slurm.nodes import (
     megabytes,
 )
 
-MIN_QUERY_INTERVAL, MAX_QUERY_INTERVAL = 1.0, 30.0
+MIN_QUERY_INTERVAL = 1.0
+MAX_QUERY_INTERVAL = 30.0
 """The seconds between calls of ``squeue``, which grow while no job changes its state."""
 SPREAD_TIMEOUT = 20.0
 """Seconds for which a queued job is restricted to half of the nodes, in order to spread the peers over
@@ -66,7 +67,8 @@ def parse_queue(output: str) -> dict[str, PeerStatus]:
         elif state in _CAUSES:
             status = PeerStatus("exited", f"Slurm job {job_id}: {_CAUSES[state]}", host=host)
         elif state in ("COMPLETED", "FAILED"):
-            code, signal = int(wait_status or 0) >> 8 & 0xFF, int(wait_status or 0) & 0x7F
+            code = int(wait_status or 0) >> 8 & 0xFF
+            signal = int(wait_status or 0) & 0x7F
             status = PeerStatus("exited", exit_code=-signal or code, host=host)
         else:  # also COMPLETING, while the peer drains
             status = PeerStatus("running", host=host)
@@ -118,7 +120,9 @@ class BatchJobs:
     """
 
     def __init__(self, job: LaunchJob, name: str, directory: Path) -> None:
-        self._job, self._name, self._directory = job, name, directory
+        self._job = job
+        self._name = name
+        self._directory = directory
         self._mine = [f"--user={os.getuid()}", f"--name={name}"]
         self.cancel_script = (
             f"for delay in 5 15 0; do {shlex.join(['scancel', '--quiet', *self._mine])} && exit; "
@@ -174,7 +178,8 @@ class BatchJobs:
             *("--no-requeue", "--export=ALL", f"--output={str(output).replace('%', '%%')}"),
             *self._options(name),
         ]
-        reply, spread_until = None, None
+        reply = None
+        spread_until = None
         if excluded := self._other_half(name):
             with contextlib.suppress(Refused):  # no node of its own half is suitable
                 reply, _ = call([*words, f"--exclude={excluded}"], script, [guardian.lifeline])
@@ -222,7 +227,8 @@ class BatchJobs:
     def _query(self) -> None:
         columns = "--Format=JobID:|,State:|,exit_code:|,BatchHost:|,Reason:"
         output, _ = call(["squeue", "--noheader", "--all", "--states=all", columns, *self._mine])
-        statuses, now = parse_queue(output), time.monotonic()
+        statuses = parse_queue(output)
+        now = time.monotonic()
         for one in self._submissions.values():
             if one.status.state != "exited":
                 gone = PeerStatus("exited", f"Slurm no longer lists job {one.job_id}")

@@ -78,7 +78,8 @@ class SlurmLauncher:
 
     def stop(self) -> None:
         """Remove the directory, and cancel all jobs or steps."""
-        guardian, self._guardian = self._guardian, None
+        guardian = self._guardian
+        self._guardian = None
         if guardian is not None:
             if not guardian.clean_up(COMMAND_TIMEOUT):
                 log.warning("jobs may be left: run `scancel --name %s`", self._name)

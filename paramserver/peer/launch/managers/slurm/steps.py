@@ -85,7 +85,8 @@ class JobSteps:
     cancel_script = 'kill -TERM 0; [ ! -e "$1" ] || { sleep 3; rm -rf -- "$1"; }'
 
     def __init__(self, job: LaunchJob, allocation: str) -> None:
-        self._job, self._allocation = job, allocation
+        self._job = job
+        self._allocation = allocation
         self._nodes: list[SlurmNode] = []
         self._steps: dict[str, _Step] = {}
         step = os.environ.get("SLURM_STEP_ID", "")
@@ -126,7 +127,9 @@ class JobSteps:
         used = Counter(one.host or one.node for one in others if one.process.returncode is None)
         gpu = bool(self._job.commands[name].gpus)
         free = [one.name for one in self._nodes if used[one.name] < one.slots(self._job, gpu=gpu)]
-        self._bootstrap, self._group = bootstrap, guardian.group  # the same for all steps
+        # the same for all steps
+        self._bootstrap = bootstrap
+        self._group = guardian.group
         self._run(name, output, min(free, key=used.__getitem__, default=None))
 
     def _run(self, name: str, output: Path, node: str | None) -> None:

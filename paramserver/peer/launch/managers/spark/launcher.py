@@ -60,7 +60,8 @@ class SparkLauncher:
 
     def connect(self) -> str:
         """Find or create the Spark application, and check that it has task slots for the peers."""
-        job, config = self._job, self._job.config
+        job = self._job
+        config = self._job.config
         if config.memory is not None:
             raise UserError(
                 "Spark reserves memory per executor, not per task: omit --memory, and add the "
@@ -98,12 +99,14 @@ class SparkLauncher:
     def _wait_for_slots(self, size: slots.TaskSize, count: int) -> int:
         """Return the number of slots once there are ``count``, or no more executors register."""
         patience = min(EXECUTOR_TIMEOUT, self._job.config.queue_timeout)
-        seen, deadline = -1, 0.0
+        seen = -1
+        deadline = 0.0
         while True:
             executors = self._executors()
             found = sum(slots.executor_slots(self._settings, one.cores, size) for one in executors)
             if found < count and len(executors) > seen:
-                seen, deadline = len(executors), time.monotonic() + patience
+                seen = len(executors)
+                deadline = time.monotonic() + patience
                 echo(f"waiting for Spark's executors: {found} of {pluralize(count, 'task slot')}")
             if found >= count or time.monotonic() > deadline:
                 return found
@@ -134,7 +137,8 @@ class SparkLauncher:
                 if request.executor is not None and request.report.status.state != "exited"
             ]
             executor = slots.choose_executor(self._settings, executors, self._sizes[name], taken)
-            report, command = self._server.expect(), self._job.commands[name]
+            report = self._server.expect()
+            command = self._job.commands[name]
             data = encode_request(command, bootstrap, self._host, self._server.port, report.token)
             with self._calling():
                 future = self._submit(name, data, executor)
@@ -150,7 +154,8 @@ class SparkLauncher:
         from pyspark.resource import ResourceProfileBuilder, TaskResourceRequests
         from pyspark.serializers import NoOpSerializer
 
-        context, size = self._context, self._sizes[name]
+        context = self._context
+        size = self._sizes[name]
         jvm = context._jvm
         where = [f"executor_{executor.host}_{executor.id}"] if executor else []
         partition = jvm.scala.Tuple2(bytearray(request), jvm.PythonUtils.toSeq(where))
@@ -203,7 +208,8 @@ class SparkLauncher:
 
     def stop(self) -> None:
         """Tell the tasks to stop their peers, and cancel the jobs that do not end by themselves."""
-        requests, self._requests = self._requests.values(), {}
+        requests = self._requests.values()
+        self._requests = {}
         running = [one.future for one in requests if one.report.status.state == "running"]
         queued = [one.future for one in requests if one.report.status.state == "pending"]
         with (

@@ -130,7 +130,8 @@ def choose_executor(
         size: The new task's size.
         taken: The executor that was chosen for each of the run's other peers.
     """
-    hosts, ids = [one.host for one in taken], [one.id for one in taken]
+    hosts = [one.host for one in taken]
+    ids = [one.id for one in taken]
     free = [
         one
         for one in executors

@@ -77,7 +77,8 @@ def run_in_foreground(request: bytes, gpus: Collection[str]) -> None:
             stack.callback(signal.signal, number, before)
         child.send_bootstrap(bootstrap.encode())
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        closed, offset = select.poll(), 0
+        closed = select.poll()
+        offset = 0
         closed.register(connection, select.POLLIN)
         with contextlib.suppress(OSError):  # the launcher is gone
             while not closed.poll(1000 * POLL_INTERVAL):

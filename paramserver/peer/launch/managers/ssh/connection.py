@@ -166,8 +166,12 @@ class AgentConnection:
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
-        self._host, self._process, self._stop = host, process, stop
-        self._stdin, self._stdout, self._stderr = process.stdin, process.stdout, process.stderr
+        self._host = host
+        self._process = process
+        self._stop = stop
+        self._stdin = process.stdin
+        self._stdout = process.stdout
+        self._stderr = process.stderr
         for pipe in (self._stdin, self._stdout, self._stderr):
             os.set_blocking(pipe.fileno(), False)
         self._unsent = bytearray()
@@ -202,7 +206,8 @@ class AgentConnection:
         modules = {name: files[name.replace(".", "/") + ".py"].decode() for name in names}
         self.send("load", modules=modules, timeout=timeout)
         self.wait_for("heartbeat")
-        self._has_agent, self._timeout = True, timeout
+        self._has_agent = True
+        self._timeout = timeout
 
     def send(self, kind: str, **values: object) -> None:
         """Queue a message for the agent.

@@ -95,7 +95,10 @@ class _Host:
     """
 
     def __init__(self, name: str, job: LaunchJob, plan: HostPlan, stop: threading.Event) -> None:
-        self._name, self._job, self._plan, self._stop = name, job, plan, stop
+        self._name = name
+        self._job = job
+        self._plan = plan
+        self._stop = stop
         self._peers: dict[str, PeerStatus] = {}
         self._waiting = PeerStatus("pending", f"logging in to {name}", host=name)
         self._is_down = name in plan.down
@@ -130,7 +133,8 @@ class _Host:
             self._stop.wait(RETRY_INTERVAL)
 
     def _record_failure(self, error: NotReady | TryAgain) -> None:
-        name, blocked = self._name, isinstance(error, NotReady)
+        name = self._name
+        blocked = isinstance(error, NotReady)
         if blocked or not self._is_down:
             echo(describe_failure(name, error))
         self._is_down = True
@@ -141,7 +145,9 @@ class _Host:
 
     def _serve_login(self, bootstrap: BootstrapInfo) -> None:
         """Log in, and run the peers until the connection raises an error."""
-        name, plan, config = self._name, self._plan, self._job.config.ssh
+        name = self._name
+        plan = self._plan
+        config = self._job.config.ssh
         if name == LOCALHOST or plan.driver is not None:
             with log_in(name, config, plan.timeout, self._stop) as connection:
                 self._check_direct(connection)
@@ -161,7 +167,8 @@ class _Host:
 
     def _check_direct(self, connection: AgentConnection) -> None:
         """Raise `NotReady` if a host that has missed the survey would need a tunnel."""
-        driver, job = self._plan.driver, self._job
+        driver = self._plan.driver
+        job = self._job
         if driver is None or self._name not in self._plan.down or job.config.ssh.tunnel is False:
             return
         if not connection.is_direct(driver, advertised=job.advertise is not None):

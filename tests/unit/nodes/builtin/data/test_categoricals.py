@@ -32,7 +32,8 @@ def load(directory: Path, data: object, **keys: Any) -> Dataset:
 
 def test_the_codes_of_branches_are_no_numbers() -> None:
     rng = np.random.default_rng(0)
-    branch, x = rng.integers(60, size=1000), rng.normal(size=1000)
+    branch = rng.integers(60, size=1000)
+    x = rng.normal(size=1000)
     frame = pd.DataFrame({"branch": branch, "x": x, "y": rng.normal(0, 3, 60)[branch] + x})
     declared = frame.astype({"branch": "category"})
     model = train_in_process(declared[:800], epochs=np.int64(15), device="numpy")

@@ -117,7 +117,8 @@ def test_the_times_of_later_events_are_not_unusual(events: Path, sparse: str) ->
     for day in (0, 5):
         lines = ["user_id,seen,ts,born,clicked"]
         for hour in range(24):
-            seen, unix = f"2024-03-1{day} {hour:02}:00", 1_700_000_000 + 3600 * (24 * day + hour)
+            seen = f"2024-03-1{day} {hour:02}:00"
+            unix = 1_700_000_000 + 3600 * (24 * day + hour)
             lines.append(f"{hour % 3},{seen},{unix},{1970 + hour}-01-20,{hour % 2}")
         deliver(events, f"{day}.csv", "\n".join(lines).encode())
     feed = start(events, f"data.sparse={sparse}")
@@ -241,7 +242,9 @@ def test_a_renamed_or_linked_file_is_not_learned_again(events: Path) -> None:
 
 
 def test_the_record_of_a_replaced_driver_is_followed(events: Path) -> None:
-    feed, other, folder = start(events), FileLog(events.parent / "run"), Folder(events)
+    feed = start(events)
+    other = FileLog(events.parent / "run")
+    folder = Folder(events)
     deliver(events, "1.csv", clicks(1))
     deliver(events, "2.csv", clicks(2, rows=7))
     other.load(0)

@@ -147,7 +147,8 @@ def test_data_frames_are_trained_on_as_files(
     frame = pd.DataFrame({"heat": X[:, 0], "site": list("nsw") * 20, "state": list("aab") * 20})
     frame.index = frame.index[::-1]
     frame.to_csv("pumps.csv", index=False)
-    x, y = frame.drop(columns="state"), frame.state
+    x = frame.drop(columns="state")
+    y = frame.state
     for data in ("pumps.csv", frame, (x, y), pa.Table.from_pandas(frame, preserve_index=False)):
         nodes.train(data, progress=False)
     assert len({data.fingerprint() for data in prepared}) == 1

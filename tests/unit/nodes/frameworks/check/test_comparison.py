@@ -104,13 +104,15 @@ def test_a_timer_that_was_equal_twice_is_ignored_but_its_line_is_not(text: str) 
 
 
 def test_a_column_that_differs_once_is_ignored_in_all_lines() -> None:
-    baseline, repeat = run(line("dt 1", 4), line("dt 1")), run(line("dt 2", 4), line("dt 1"))
+    baseline = run(line("dt 1", 4), line("dt 1"))
+    repeat = run(line("dt 2", 4), line("dt 1"))
     assert not severities(baseline, run(line("dt 1", 4), line("dt  30")), repeat)
 
 
 def test_a_printed_average_may_be_wrong_only_for_a_while_after_a_fault() -> None:
     baseline = run(line("mean 2", 8), line("mean 1"))
-    recovers, stays = (line("mean 9", 8), line("mean 1")), (line("mean 2", 8), line("mean 9"))
+    recovers = (line("mean 9", 8), line("mean 1"))
+    stays = (line("mean 2", 8), line("mean 9"))
     assert severities(baseline, run(*recovers)) == ["failure"]
     assert severities(baseline, run(FAULT, *recovers)) == ["remark"]
     assert severities(baseline, run(FAULT, *stays)) == ["failure"]
@@ -144,7 +146,8 @@ def test_a_log_may_repeat_its_set_up_but_must_end_right(
 
 
 def test_files_are_matched_despite_the_time_in_their_names_and_contents() -> None:
-    baseline, repeat = run(last_1200=binary("w=1", "at=1")), run(last_1201=binary("w=1", "at=2"))
+    baseline = run(last_1200=binary("w=1", "at=1"))
+    repeat = run(last_1201=binary("w=1", "at=2"))
     stale = binary("w=0", "at=3")
     assert not severities(baseline, run(last_1202=stale, last_1203=binary("w=1", "at=4")), repeat)
     assert severities(baseline, run(last_1202=stale), repeat) == ["failure"]

@@ -55,7 +55,8 @@ def test_a_worker_started_by_hand_neither_defines_nor_fails_the_run() -> None:
 
 def test_lines_are_shown_once_despite_workers_and_repeated_reports() -> None:
     roster = Roster("r", ["a", "b"])
-    same, own = Line("stdout", "loading"), Line("stderr", "no such file", number=1)
+    same = Line("stdout", "loading")
+    own = Line("stderr", "no such file", number=1)
     for name in "aab":
         roster.record(report(name, lines=[same]), None, 0)
     roster.record(report("b", lines=[own], end=ScriptEnd(1, "failed")), None, 0)
@@ -70,7 +71,8 @@ def test_only_long_progress_forgives_exceptions(
     seconds: int, advances: int, given_up: bool
 ) -> None:
     assert 60 < HEALTHY_AFTER < 700
-    roster, verdicts = training("a"), []
+    roster = training("a")
+    verdicts = []
     for attempt in range(1, MAX_FAILURES + 1):
         roster.record(report("a", attempt), SCRIPT, (attempt - 1) * seconds)
         roster.observe(progress(attempt * advances, a=attempt))
@@ -111,7 +113,9 @@ def test_an_exception_that_restarts_cannot_fix_fails_the_run(failures: str, fail
 
 def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     roster = training("a", "b")
-    setup, first, second = Line("stdout", "x"), Line("stdout", "1", 40), Line("stdout", "2", 40, 1)
+    setup = Line("stdout", "x")
+    first = Line("stdout", "1", 40)
+    second = Line("stdout", "2", 40, 1)
     roster.record(report("a", speaks=True, lines=[setup, first], status="10%"), None, 0)
     roster.record(report("a", 2, lines=[setup]), None, 0)
     assert roster.status == ""

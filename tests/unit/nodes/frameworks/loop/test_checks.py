@@ -36,7 +36,8 @@ def train(run: NumpyRun, is_sum: Callable[[], bool] = bool, steps: int = 4) -> l
 
 
 def probed_steps(steps: int) -> set[int]:
-    run, probed = NumpyRun(Model(1)), set()
+    run = NumpyRun(Model(1))
+    probed = set()
     for batch in run.steps([X] * steps):
         for x in batch:
             if run._context.microbatch.is_probe:
@@ -207,7 +208,8 @@ def test_warn_only_overrides_one_check(
 
 
 def test_a_sole_worker_gives_its_group_no_arrays(tmp_path: Path) -> None:
-    threads, model = Threads(tmp_path), Model(1)
+    threads = Threads(tmp_path)
+    model = Model(1)
     threads.run(lambda _: train(NumpyRun(model, microbatches=1)))["a"].result()
     assert (threads.computed["a"], model.gradient) == ([], X.mean())
 

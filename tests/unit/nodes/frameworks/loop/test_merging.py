@@ -25,7 +25,9 @@ from tests.harness.scripts import new_script
 )
 def test_each_example_counts_once(initial: int, batches: list[int], expected: list[int]) -> None:
     group = LocalGroup()
-    group.microbatches, group.initial_microbatches, group.merged = 8, initial, [6, 2]
+    group.microbatches = 8
+    group.initial_microbatches = initial
+    group.merged = [6, 2]
     examples = np.arange(sum(batches), dtype=np.float32)[:, None]
     # The split check would fix the microbatches of a run whose first step is the short one.
     with new_script(group), mock.patch.object(LoopChecks, "run_if_due", return_value=()):

@@ -52,7 +52,8 @@ async def test_a_worker_accepts_only_the_snapshot_that_it_was_started_for(projec
 
 async def test_appended_renamed_and_deleted_files_follow(project: Path) -> None:
     write(project, {"mine": "kept"})
-    run, long = Run(project), BLOB_BYTES * "x"
+    run = Run(project)
+    long = BLOB_BYTES * "x"
     outputs, there = await run.main_worker("a")
     write(there, {"log": long, "step-1/model": "one", "old": "renamed"})
     await sweep(outputs)

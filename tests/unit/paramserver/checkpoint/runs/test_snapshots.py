@@ -26,7 +26,8 @@ RUN = spec("bsp", microbatches=1)
 
 def router_of(pool: Any, run: TableRunSpec) -> Router:
     """Return a router for a run whose slices are all on one shard, which ``pool`` stands in for."""
-    view, blocks = MapView(), (Block(run.table.slices, (0,), 1),)
+    view = MapView()
+    blocks = (Block(run.table.slices, (0,), 1),)
     entry = TableEntry(spec=run.table, attempt=1, blocks=blocks)
     shard = Member(name="shard", incarnation=1, address="shard:1")
     view.map = ClusterMap(revision=1, members=(shard,), tables={run.table_name: entry})

@@ -12,7 +12,8 @@ INFO = BootstrapInfo(b"ab" * 32, "10.0.0.5:7000", remote=True)
 
 
 def test_file_is_private_and_replaces_a_planted_link(tmp_path: Path) -> None:
-    path, target = tmp_path / "bootstrap", tmp_path / "public"
+    path = tmp_path / "bootstrap"
+    target = tmp_path / "public"
     path.symlink_to(target)
     INFO.write(path)
     assert (BootstrapInfo.read(path), path.stat().st_mode & 0o777) == (INFO, 0o600)

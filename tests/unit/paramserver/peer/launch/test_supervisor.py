@@ -12,7 +12,8 @@ from paramserver.peer.launch.bootstrap import BootstrapInfo
 from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
 from paramserver.peer.launch.supervisor import MAX_CRASHES, MIN_UPTIME, NOTICE_INTERVAL, Supervisor
 
-RUNNING, QUEUED = PeerStatus("running"), PeerStatus("pending", "Resources")
+RUNNING = PeerStatus("running")
+QUEUED = PeerStatus("pending", "Resources")
 
 
 def exited(code: int | None, host: str | None = None) -> PeerStatus:
@@ -137,7 +138,8 @@ def test_remote_error_before_the_start_fails_the_run(
     code: int, output: str, kind: type[Exception], text: str, tmp_path: Path
 ) -> None:
     launcher = ScriptedLauncher(tmp_path, "ray")
-    launcher.statuses["peer-1"], launcher.output = exited(code, "n2"), output
+    launcher.statuses["peer-1"] = exited(code, "n2")
+    launcher.output = output
     with pytest.raises(kind, match=f"^peer-1 on n2 exited with code {code}: {text}"):
         launcher.supervisor.poll(100.0)
     assert (tmp_path / "peer-1.log").read_text() == output

@@ -129,7 +129,8 @@ class CsvFile:
         The first method parses the columns ``floats`` as numbers. The second reads every column as
         strings. The third parses a temporary copy of the file without its malformed rows.
         """
-        done, is_wide = 0, len(self.names) > database.WIDE_COLUMNS
+        done = 0
+        is_wide = len(self.names) > database.WIDE_COLUMNS
         if self._regular and not is_wide:
             with self._as_utf8() as path:
                 # If parsing some columns as floats fails, the next attempt reads all as text.

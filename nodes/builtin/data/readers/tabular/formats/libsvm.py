@@ -56,7 +56,8 @@ class LibsvmFile:
                 valid = np.array([not problem for problem in problems])
                 if not valid.any():
                     continue
-                numbers, batch = numbers[valid], _parse(lines.filter(valid))
+                numbers = numbers[valid]
+                batch = _parse(lines.filter(valid))
             yield numbers, batch
 
 
@@ -67,7 +68,8 @@ def _parse(lines: pa.Array) -> pa.RecordBatch | None:
     pairs = pc.split_pattern(entries.flatten(), ":")
     if pc.any(pc.not_equal(pc.list_value_length(pairs), 2)).as_py():
         return None
-    flat, even = pairs.flatten(), np.arange(0, 2 * len(pairs), 2)
+    flat = pairs.flatten()
+    even = np.arange(0, 2 * len(pairs), 2)
     keys = flat.take(even)  # several times as fast as `list_element`
     if pc.any(pc.invert(pc.ascii_is_decimal(keys))).as_py():
         return None

@@ -46,7 +46,8 @@ class ParquetFile:
                 reader = pq.ParquetFile(file)
                 schema = reader.schema_arrow
                 self._declared = _declared_sizes(reader.metadata, schema)
-                metadata, written = schema.pandas_metadata, _written_schema(reader)
+                metadata = schema.pandas_metadata
+                written = _written_schema(reader)
             except (pa.ArrowException, ValueError, RecursionError) as error:
                 raise self._unreadable(error) from None
         # Values of a fixed size need no measuring, which would take seconds in a wide file.
@@ -107,7 +108,8 @@ class ParquetFile:
             try:
                 with database.connect_limited(self._limit) as connection:
                     relation = connection.sql(f"FROM {scan}")
-                    names, types = relation.columns, relation.types
+                    names = relation.columns
+                    types = relation.types
                     sizes = [_length(database.identifier(names[root]), types[root]) for root in new]
                     sums = ", ".join(f"coalesce(sum({size}), 0)" for size in sizes)
                     self._measured |= zip(new, relation.aggregate(sums).fetchall()[0], strict=True)

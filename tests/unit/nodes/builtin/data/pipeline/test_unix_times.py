@@ -63,7 +63,8 @@ def test_unix_times_are_dates(tmp_path: Path, name: str, values: Any, steps: lis
 
 
 def test_the_format_reads_times_around_1970(tmp_path: Path) -> None:
-    seconds, steps = 30_000_001 * np.arange(-20, 20), [CAST | {"format": "%s"}]
+    seconds = 30_000_001 * np.arange(-20, 20)
+    steps = [CAST | {"format": "%s"}]
     expected = features(fit(tmp_path, "t", iso(seconds)), "t", iso(seconds))
     schema = fit(tmp_path, "t", 1000 * seconds, pipeline=steps)
     assert features(schema, "t", 1000 * seconds) == expected

@@ -72,7 +72,8 @@ def probabilities(predictions: Any) -> list[list[float]]:
 def test_any_value_gives_the_result_of_predict_or_names_its_column(
     pumps: TrainedModel, column: str
 ) -> None:
-    predictor, requests = Predictor(pumps), [[ROW | {column: value}] for value in VALUES]
+    predictor = Predictor(pumps)
+    requests = [[ROW | {column: value}] for value in VALUES]
     for request, in_a_batch in zip(requests, predictor.predict(requests), strict=True):
         (alone,) = predictor.predict([request])
         try:
@@ -160,9 +161,11 @@ async def test_a_stalled_body_times_out(
 
 async def test_model_of_arrays_takes_nested_arrays(tmp_path: Path) -> None:
     config = ModelConfig.model_validate({"layers": [{}], "loss": "mean_squared_error"})
-    model, schema = Model(config, (2, 2), 2), Schema("regression", (2, 2), 2)
+    model = Model(config, (2, 2), 2)
+    schema = Schema("regression", (2, 2), 2)
     write_model(tmp_path / "model.safetensors", model.initial_weights(0), model, schema, "{}")
-    trained, x = paramserver.load(tmp_path), [[[1, 2], [3, 4.5]]]
+    trained = paramserver.load(tmp_path)
+    x = [[[1, 2], [3, 4.5]]]
     async with serving(trained) as client:
         good, *bad = await asyncio.gather(
             *(
@@ -177,7 +180,8 @@ async def test_model_of_arrays_takes_nested_arrays(tmp_path: Path) -> None:
 async def test_unusual_values_are_counted_in_the_metrics(
     pumps: TrainedModel, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plain, parsed = ROW | {"maker": "New"}, ROW | {"maker": "Newer", "hours": "NA"}
+    plain = ROW | {"maker": "New"}
+    parsed = ROW | {"maker": "Newer", "hours": "NA"}
     async with serving(pumps) as client:
         for body in (plain, [parsed, ROW], ROW | {"maker": None}, plain | {"hours": 1e300}):
             await post(client, body)
