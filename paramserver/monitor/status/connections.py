@@ -140,8 +140,6 @@ class HttpServer(web.Server):
         client.begin(request)
         response = await self._respond(request)
         await client.finish(request, response)
-        client.idle = True
-        client.idle_since = asyncio.get_running_loop().time()
         return response
 
 
@@ -163,6 +161,7 @@ class HttpConnection(web.RequestHandler):
         loop = asyncio.get_running_loop()
         super().__init__(server, loop=loop, **OPTIONS)
         self._server = server
+        self._clock = loop.time
         self.idle_since = loop.time()
         self.idle = True
         self.streaming = False
@@ -192,7 +191,8 @@ class HttpConnection(web.RequestHandler):
     def _charge(self, size: int) -> None:
         if self.closed:
             return
-        size = max(size, -self.buffered)
+        if size < -self.buffered:
+            size = -self.buffered
         self.buffered += size
         self._server.buffered += size
         if size > 0 and self._server.buffered > MAX_BUFFERED_BYTES:
@@ -201,7 +201,7 @@ class HttpConnection(web.RequestHandler):
     def data_received(self, data: bytes) -> None:
         """Count what arrives, including unfinished headers and pipelined requests."""
         if not self.buffered:
-            self.buffered_since = asyncio.get_running_loop().time()
+            self.buffered_since = self._clock()
         if len(data) > HEAD_BYTES and self._server.closing > MAX_BUFFERED_BYTES // 2:
             self.abort()  # data arrives faster than evictions take effect
         elif self._unparsed and data:
@@ -237,7 +237,7 @@ class HttpConnection(web.RequestHandler):
         close the connection in good order once they exceed `MAX_IDLE_BYTES`.
         """
         self.idle = False
-        self.buffered_since = asyncio.get_running_loop().time()
+        self.buffered_since = self._clock()
         size = len(f"{request.method} {request.raw_path} HTTP/1.1\r\n\r\n")
         size += sum(len(name) + len(value) + len(": \r\n") for name, value in request.raw_headers)
         self._charge(-HEAD_BYTES - min(size, HEAD_BYTES // 2))
@@ -251,12 +251,13 @@ class HttpConnection(web.RequestHandler):
 
     async def finish(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
         """Send a response, and release its memory once the client has read it."""
-        self.take_upload()
+        if self.upload is not None:
+            self.take_upload()
         self._unread = request.content
         if self.buffered - HEAD_BYTES * len(self._messages) > MAX_IDLE_BYTES:
             response.force_close()
         size = response.content_length or 0
-        self.buffered_since = asyncio.get_running_loop().time()
+        self.buffered_since = self._clock()
         self._charge(size)
         await response.prepare(request)
         await response.write_eof()
@@ -264,6 +265,8 @@ class HttpConnection(web.RequestHandler):
         self._charge(-size)
         if isinstance(response, web.Response):
             response.body = None  # aiohttp keeps the response until the next one
+        self.idle = True
+        self.idle_since = self._clock()
 
     def start_streaming(self) -> None:
         """Mark this connection as an event stream, and end the oldest one if there are too many."""

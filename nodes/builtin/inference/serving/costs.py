@@ -70,6 +70,8 @@ class CellCosts:
         for name, cell in cells:
             item_cost = self._item_costs.get(name, NUMBER_COST)
             total += item_cost
+            if type(cell) in SCALARS:
+                continue
             unvisited = [cell]
             while unvisited:
                 value = unvisited.pop()

@@ -152,7 +152,7 @@ class Predictor:
             inputs = tuple(self._options.named_inputs)
             return [(key, row[key] if key.startswith(inputs) else None) for key in row]
         if type(row) is dict:
-            return [(name, _field(row, name)) for name in self._plain_types]
+            return [(name, row.get(name) or _field(row, name)) for name in self._plain_types]
         if type(row) is not list:
             return []
         names = self._plain_types if len(row) == len(self._plain_types) else self._tabular.layout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextlib
 import json
 import time
@@ -89,7 +90,8 @@ class PredictionService:
 
     def __init__(self, predictor: Predictor | None) -> None:
         self._pending_bytes = 0
-        self._turns = {size: asyncio.Semaphore(count) for size, count in SIZE_CLASSES.items()}
+        self._sizes = list(SIZE_CLASSES)
+        self._turns = [asyncio.Semaphore(count) for count in SIZE_CLASSES.values()]
         self._check_host = True
         self.registry = registry = CollectorRegistry()
         ProcessCollector(registry=registry)
@@ -195,7 +197,7 @@ class PredictionService:
             raise _Refusal(503, "too many large requests are pending: try again")
         self._pending_bytes += size
         try:
-            async with next(turn for limit, turn in self._turns.items() if size <= limit):
+            async with self._turns[bisect.bisect_left(self._sizes, size)]:
                 answer = await self._answer(body)
         except UserError as error:
             raise _Refusal(413 if isinstance(error, RequestTooLarge) else 422, str(error)) from None
