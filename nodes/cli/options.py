@@ -13,8 +13,8 @@ from nodes.builtin import parse_labels
 from nodes.run import PEER_KEYS, RunSettings, expand_ranges, read_variables
 from paramserver.cli import Join, Json, Secret, Sets, ZooKeeper, check_single_cluster, panel_option
 from paramserver.errors import UserError
+from paramserver.launch import MANAGERS
 from paramserver.monitor import ProgressMode
-from paramserver.peer import MANAGERS
 
 RecipeArgument = Annotated[
     str | None,

@@ -13,7 +13,7 @@ from paramserver.base import TERMINATION_SIGNALS, echo, name_on_host, new_identi
 from paramserver.cli import Lifeline, PeerOptions, cluster_option, exit_by_signal, start_logging
 from paramserver.config import PeerConfig, read_secret, to_options, without_sets
 from paramserver.errors import UserError
-from paramserver.peer import die_with_launcher, report_startup_progress, run_together
+from paramserver.launch import die_with_launcher, report_startup_progress, run_together
 
 if TYPE_CHECKING:
     from paramserver_kernels.engine.device_info import DeviceInfo

@@ -183,7 +183,7 @@ class RunSettings(Section):
     LOCATION_KEYS: ClassVar[str] = r"(cluster|launch|device|status|tracking)\."
     """Matches the keys that say where a run trains. A resumed run may change them without notice."""
     MUTABLE_KEYS: ClassVar[str] = r"(checkpoint|diloco)\.|train\.max_restarts$"
-    """Matches the other keys that a resumed run may change; see `nodes.run.resume`."""
+    """Matches the other keys that a resumed run may change; see `nodes.run.driver.resume`."""
 
     mode: Mode = "gradient"
     train: RunTrainConfig = Field(default_factory=RunTrainConfig)

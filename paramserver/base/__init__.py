@@ -1,7 +1,7 @@
 """Small building blocks that every other package may import.
 
-These modules import nothing from the project but `paramserver.errors` and each other. They contain no
-protocol and no configuration key. Each stands alone; `timing` is the one to read first.
+These modules import only `paramserver.errors`, `paramserver.operating_system` and each other. They
+contain no protocol and no configuration key. Each stands alone; `timing` is the one to read first.
 
     timing            the timeouts and intervals of all protocols, and how they relate
     clock             a clock that leaves out the pauses of this process

@@ -13,7 +13,7 @@ from paramserver.checkpoint.storage.directory import Directory
 from paramserver.checkpoint.tables.catalog import table_log
 from paramserver.cluster import TableStorage
 from paramserver.errors import BadMessage, OutOfMemory, StorageFailed
-from paramserver_kernels.operating_system import lower_thread_priority
+from paramserver.operating_system import lower_thread_priority
 
 T = TypeVar("T")
 

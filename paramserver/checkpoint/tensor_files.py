@@ -26,7 +26,7 @@ from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from paramserver.base import regular_file_size
 from paramserver.errors import BadCheckpoint, NotReady
-from paramserver_kernels.operating_system import MAP_UNRESERVED
+from paramserver.operating_system import MAP_UNRESERVED
 
 COPY_BYTES = 4 << 20
 MAX_HEADER_BYTES = 100_000_000

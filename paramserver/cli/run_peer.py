@@ -26,17 +26,15 @@ from paramserver.config import (
     tunneled_host,
 )
 from paramserver.errors import NotReady
-from paramserver.monitor import log_cluster_events, page_url
-from paramserver.peer import (
+from paramserver.launch import (
     LOOPBACK,
     BootstrapInfo,
-    Peer,
     read_bootstrap_info,
     run_driver_process,
-    watch_coordinator,
-    watch_driver,
     watch_lifeline,
 )
+from paramserver.monitor import log_cluster_events, page_url
+from paramserver.peer import Peer, watch_coordinator, watch_driver
 from paramserver.rpc import is_local
 from paramserver.training import CopyStore, DriverHost, Role
 from paramserver_kernels.device.cache import user_directory

@@ -27,7 +27,7 @@ from paramserver.config import (
     to_options,
 )
 from paramserver.errors import UserError
-from paramserver.peer import die_with_launcher
+from paramserver.launch import die_with_launcher
 
 
 def start(

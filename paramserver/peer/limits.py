@@ -6,7 +6,7 @@ import contextlib
 import resource
 
 from paramserver.errors import NotReady
-from paramserver_kernels.operating_system import memory_limit
+from paramserver.operating_system import memory_limit
 
 SHARD_MEMORY_FRACTION = 0.8
 """The share of the process's memory that a shard offers by default.

@@ -81,6 +81,7 @@ from paramserver.monitor import (
     send_fingerprints,
 )
 from paramserver.monitor.doctor.messages import BytesRequest, GetFingerprints
+from paramserver.operating_system import interface_bytes
 from paramserver.peer.broken_links import follow_schedulers_maps, report_broken_links
 from paramserver.peer.drain import Drain
 from paramserver.peer.limits import default_shard_memory, raise_open_file_limit
@@ -106,7 +107,6 @@ from paramserver.scheduler import SchedulerHost
 from paramserver.shard import Applier, Reducer, Replicator, RowMemory, Shard, SliceStore
 from paramserver.training import BlobRelay, Role
 from paramserver_kernels.engine.interface import OptimizerBackend
-from paramserver_kernels.operating_system import interface_bytes
 
 log = logging.getLogger(__name__)
 

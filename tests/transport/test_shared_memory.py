@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from paramserver.errors import BadMessage, ConnectionLost
+from paramserver.operating_system import F_ADD_SEALS, F_SEAL_SHRINK, _empty_memfd
 from paramserver.rpc.requests import Request, Response
 from paramserver.rpc.tcp import connection as connections
 from paramserver.rpc.tcp.shared_memory import (
@@ -22,7 +23,6 @@ from paramserver.rpc.tcp.shared_memory import (
     ShmReader,
     ShmWriter,
 )
-from paramserver_kernels.operating_system import F_ADD_SEALS, F_SEAL_SHRINK, _empty_memfd
 from tests.harness.wire import Query, Reply, both_loops, connected, echo, serving
 
 LARGE = 100_000

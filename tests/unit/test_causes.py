@@ -43,10 +43,10 @@ FOREIGN_TEXT = {
     "nodes/frameworks/memory.py": "PyTorch and JAX",
     "nodes/frameworks/project/copy.py": "the user's script",
     "nodes/frameworks/worker/torchrun.py": "Python",
-    "paramserver/peer/launch/managers/kubernetes/statuses.py": "Kubernetes",
-    "paramserver/peer/launch/managers/ray/launcher.py": "Ray",
-    "paramserver/peer/launch/managers/slurm/jobs.py": "Slurm",
-    "paramserver/peer/launch/managers/spark/launcher.py": "Spark",
+    "paramserver/launch/managers/kubernetes/statuses.py": "Kubernetes",
+    "paramserver/launch/managers/ray/launcher.py": "Ray",
+    "paramserver/launch/managers/slurm/jobs.py": "Slurm",
+    "paramserver/launch/managers/spark/launcher.py": "Spark",
 }
 """The files that have to read the messages of other software, each with its name."""
 

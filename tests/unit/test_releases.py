@@ -19,7 +19,7 @@ from nodes.builtin.driver.resume import check_same_data, recipe_of
 from nodes.builtin.search.journal import Journal
 from nodes.frameworks.state.framework import NUMPY
 from nodes.frameworks.state.script import Snapshot
-from nodes.run.resume import latest
+from nodes.run.driver.resume import latest
 from paramserver.checkpoint import (
     VersionReader,
     load_latest,

@@ -1,4 +1,4 @@
-"""Resumes a recipe from a checkpoint. `nodes.run.resume` explains which settings may change."""
+"""Resumes a recipe from a checkpoint. `nodes.run.driver.resume` explains which settings may change."""
 
 from __future__ import annotations
 
@@ -146,7 +146,7 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
     """Return a checkpoint's recipe with the overrides from the command line and the environment.
 
     Seed, data, model, mode, optimizer and microbatches cannot change. See
-    `nodes.run.resume.restore_settings`.
+    `nodes.run.driver.resume.restore_settings`.
 
     Args:
         checkpoint: The checkpoint to resume from.

@@ -47,10 +47,10 @@ from paramserver.errors import (
     Unavailable,
     UserError,
 )
+from paramserver.operating_system import allowed_cores
 from paramserver.scheduler import check_rounds
 from paramserver.training import EventStream, Plan
 from paramserver_kernels.device.selection import select_device, select_gpus
-from paramserver_kernels.operating_system import allowed_cores
 
 if TYPE_CHECKING:
     from nodes.builtin.driver.feed import FileFeed

@@ -34,11 +34,11 @@ from paramserver.errors import (
     StorageFailed,
     TryAgain,
 )
+from paramserver.launch import partition_cores
 from paramserver.monitor import ProgressDisplay
-from paramserver.peer import partition_cores
+from paramserver.operating_system import allowed_cores, pin
 from paramserver.scheduler import RunDocument
 from paramserver.training import Event, Result, new_run_name, read_validation, set_aside
-from paramserver_kernels.operating_system import allowed_cores, pin
 
 TRIALS_DIR = "trials"
 _MODELS = re.compile(r"\.?(model|best|best-epoch-[0-9.]+)\.safetensors(\.part|\.dense)?")

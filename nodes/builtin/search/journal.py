@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 from nodes.builtin.search.records import Settings, Trial
 from paramserver.base import StoredFormat, open_file
 from paramserver.errors import NotReady, UserError
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 FORMAT = StoredFormat("paramserver-search", version=3, oldest=3)
 JOURNAL_FILE = "search.jsonl"

@@ -38,7 +38,7 @@ from paramserver.client import Operator
 from paramserver.cluster import is_name
 from paramserver.config import RunSpec
 from paramserver.errors import NotReady, ParamserverError, UserError
-from paramserver.peer import find_local_run
+from paramserver.launch import find_local_run
 from paramserver.training import RUNS, ClusterRuns, RunState, connect_stored_runs, read_submitted
 
 T = TypeVar("T")

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 
 import xxhash
 
-from nodes.frameworks.loop.budget import Budget
+from nodes.frameworks.loop.checks.budget import Budget
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.state import Attributes, Framework
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 NEGLIGIBLE_SECONDS = 0.005
 """Attributes that take less CPU time are compared at every decision, and others within a `Budget`."""

@@ -10,7 +10,7 @@ import torch
 
 from nodes.frameworks.state.variables import MAX_ELEMENTS, fingerprint
 from nodes.frameworks.torch.internals import CHILD_TABLE, TENSOR_TABLES
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 
 Key = tuple[Any, ...]

@@ -24,8 +24,8 @@ from nodes.frameworks.command import ScriptCommand
 from paramserver.base import draw_status, echo
 from paramserver.checkpoint import MODEL_FILE
 from paramserver.errors import ParamserverError, UserError, error_class
+from paramserver.operating_system import allowed_cores, find_gpus
 from paramserver.training import Result
-from paramserver_kernels.operating_system import allowed_cores, find_gpus
 
 POLL_INTERVAL = 0.2
 NOTICE_INTERVAL = 30.0

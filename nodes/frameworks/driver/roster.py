@@ -31,7 +31,7 @@ from nodes.frameworks.messages import (
     SizeLimit,
 )
 from paramserver.errors import NotReady, ParamserverError, TryAgain, UserError, error_class
-from paramserver.peer import Verdict
+from paramserver.launch import Verdict
 from paramserver.scheduler import RunDocument
 
 MAX_FAILURES = 3

@@ -20,8 +20,9 @@ from nodes.frameworks.messages import (
 from paramserver.base import LEAVE_TIMEOUT, Notifier, PauseAwareClock, echo
 from paramserver.config import parse_strict
 from paramserver.errors import BadMessage, InvalidDocument, Unsupported
+from paramserver.launch import Supervisor
 from paramserver.monitor import ProgressDisplay
-from paramserver.peer import Peer, Supervisor
+from paramserver.peer import Peer
 from paramserver.rpc import Request, Response, collect_handlers, handles
 
 CHECK_INTERVAL = 0.1

@@ -55,8 +55,9 @@ from paramserver.errors import (
     TryAgain,
     UserError,
 )
+from paramserver.launch import BootstrapInfo, Supervisor, Verdict
 from paramserver.monitor import RunPage
-from paramserver.peer import BootstrapInfo, Peer, Supervisor, Verdict
+from paramserver.peer import Peer
 from paramserver.rpc import collect_handlers
 from paramserver.scheduler import RunDocument
 from paramserver.training import (

@@ -34,7 +34,7 @@ from nodes.frameworks.loop import (
 )
 from nodes.frameworks.state import Variables, contents, discover
 from paramserver.errors import UserError
-from paramserver_kernels.operating_system import allowed_cores, apple_chip
+from paramserver.operating_system import allowed_cores, apple_chip
 
 MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
 """The type in which each platform multiplies float32 matrices by default."""

@@ -10,8 +10,8 @@ from typing import Any, Literal
 
 from nodes.frameworks.data import BatchSource, Predict, open_source
 from nodes.frameworks.description import Description
-from nodes.frameworks.loop.scaling import LossScaling
-from nodes.frameworks.loop.sums import Gradients, Microbatch
+from nodes.frameworks.loop.step.scaling import LossScaling
+from nodes.frameworks.loop.step.sums import Gradients, Microbatch
 from nodes.frameworks.memory import host_memory_use
 from nodes.frameworks.state import Framework, Generators, is_generator
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
 from nodes.frameworks.group import Group
-from nodes.frameworks.loop.budget import Budget
+from nodes.frameworks.loop.checks.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.workers import Workers, oldest
 from nodes.frameworks.state import ScriptState, decode, encode, suspects

@@ -25,12 +25,12 @@ from numpy.linalg import norm
 
 from nodes.frameworks.data import StepExamples
 from nodes.frameworks.group import Total
-from nodes.frameworks.loop.admission import compare_examples, note_examples
 from nodes.frameworks.loop.backend import ModelTensors
-from nodes.frameworks.loop.context import StepContext
-from nodes.frameworks.loop.drift import OVERRIDE, differing
-from nodes.frameworks.loop.drift_bounds import are_close
-from nodes.frameworks.loop.sums import add_metrics, means_of
+from nodes.frameworks.loop.checks.admission import compare_examples, note_examples
+from nodes.frameworks.loop.checks.drift import OVERRIDE, differing
+from nodes.frameworks.loop.checks.drift_bounds import are_close
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.state import NUMPY, decode, encode
 from nodes.frameworks.state.frozen import MAX_COPIED_BYTES
 from paramserver.base import Floats

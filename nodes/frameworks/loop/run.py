@@ -20,17 +20,17 @@ from nodes.frameworks.data import (
 )
 from nodes.frameworks.group import Place
 from nodes.frameworks.loop.backend import AdapterOptions, Backend
-from nodes.frameworks.loop.batch import Batch
-from nodes.frameworks.loop.context import StepContext
-from nodes.frameworks.loop.drift import CHECK_EVERY, is_due
+from nodes.frameworks.loop.checks.drift import CHECK_EVERY, is_due
 from nodes.frameworks.loop.evaluation import SharedEvaluation
 from nodes.frameworks.loop.newcomer import Newcomer
 from nodes.frameworks.loop.position import END, Loop
 from nodes.frameworks.loop.reading import DataReader
 from nodes.frameworks.loop.rounds import LocalRounds, OuterOptimizer
 from nodes.frameworks.loop.script import Script, script_of
-from nodes.frameworks.loop.splitting import StepSplitter
-from nodes.frameworks.loop.sums import add_metrics, means_of
+from nodes.frameworks.loop.step.batch import Batch
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.splitting import StepSplitter
+from nodes.frameworks.loop.step.sums import add_metrics, means_of
 from nodes.frameworks.state import Placement
 from paramserver.base import to_scalar
 from paramserver.config import MAX_MICROBATCHES

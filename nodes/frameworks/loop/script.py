@@ -31,13 +31,13 @@ from typing import Any, Literal, NoReturn, Protocol, runtime_checkable
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Cursor, Group, Joining, LocalGroup, Place, Readiness
-from nodes.frameworks.loop.budget import Budget
-from nodes.frameworks.loop.drift import Drift
-from nodes.frameworks.loop.drift_bounds import agree
+from nodes.frameworks.loop.checks.budget import Budget
+from nodes.frameworks.loop.checks.drift import Drift
+from nodes.frameworks.loop.checks.drift_bounds import agree
 from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
-from nodes.frameworks.loop.scaling import LossScaling
+from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.loop.workers import NEWCOMER, Workers
 from nodes.frameworks.messages import SizeLimit
 from nodes.frameworks.state import (

@@ -33,7 +33,7 @@ from nodes.frameworks.project.store import PARTIAL_PREFIX, BlobStore, leads_thro
 from nodes.run import NESTED_SIZE_FILE, TEMPORARY_PREFIX, Cache
 from paramserver.base import content_hash, join_first
 from paramserver.errors import BlobUnavailable, TryAgain
-from paramserver_kernels.operating_system import files_being_written
+from paramserver.operating_system import files_being_written
 
 LOCK_INTERVAL = 0.05
 MISSING_PACKAGE = (

@@ -20,7 +20,7 @@ from nodes.frameworks.project.store import leads_through_link, starts_with
 from nodes.run import NESTED_SIZE_FILE, Cache
 from paramserver.base import content_hash
 from paramserver.errors import BadMessage, NotReady
-from paramserver_kernels.operating_system import boot_id, files_being_written
+from paramserver.operating_system import boot_id, files_being_written
 
 FILES = "files"
 """The directory of a cache entry that stands for ``/`` on the driver's machine."""

@@ -198,7 +198,7 @@ def _libraries(config: ScriptConfig, script: Path) -> dict[str, str]:
     """Return the directory of each local package that SSH hosts need, and its entry of ``sys.path``."""
     if config.launch.on != "ssh" or config.works_in_place:
         return {}
-    from paramserver.peer import ProjectDependencies  # slow to import
+    from paramserver.launch import ProjectDependencies  # slow to import
 
     libraries = ProjectDependencies(config.launch.ssh, script).libraries
     return {str(one.directory): str(one.search_path) for one in libraries.values()}

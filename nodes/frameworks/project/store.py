@@ -15,7 +15,7 @@ from typing import BinaryIO
 from nodes.frameworks.project.manifest import BLOB_BYTES, FileVersion, Stamp, blob_spans
 from paramserver.base import content_hash
 from paramserver.errors import BlobUnavailable
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 PARTIAL_PREFIX = ".partial-"
 """Starts the names of incomplete files and directories, which are neither sent nor returned."""

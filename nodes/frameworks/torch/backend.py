@@ -13,24 +13,24 @@ import xxhash
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
-from nodes.frameworks.loop.context import StepContext
-from nodes.frameworks.loop.scaling import LossScaling
 from nodes.frameworks.loop.script import script_of
+from nodes.frameworks.loop.step.context import StepContext
+from nodes.frameworks.loop.step.scaling import LossScaling
 from nodes.frameworks.memory import find_memory_error
 from nodes.frameworks.state import Generators, contents, discover, encode, is_generator
 from nodes.frameworks.state.trees import Packer
 from nodes.frameworks.torch import devices, internals
-from nodes.frameworks.torch.buffers import Buffers
+from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.gradients import TorchGradients
 from nodes.frameworks.torch.loading import open_source
 from nodes.frameworks.torch.noise import rounding_of, without_noise
 from nodes.frameworks.torch.precision import precisely
 from nodes.frameworks.torch.scalers import GradScalers
-from nodes.frameworks.torch.sparse_tables import GradientsWithRows, tables_of
-from nodes.frameworks.torch.state import TORCH, attributes_of
+from nodes.frameworks.torch.sparse.tables import GradientsWithRows, tables_of
+from nodes.frameworks.torch.state.conversion import TORCH, attributes_of
 from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
-from paramserver_kernels.operating_system import apple_chip
+from paramserver.operating_system import apple_chip
 
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""

@@ -19,8 +19,8 @@ import torch
 from nodes.frameworks.group import Collective, Total
 from nodes.frameworks.loop import Microbatch, SubtreeSum
 from nodes.frameworks.torch import internals
-from nodes.frameworks.torch.buffers import Buffers
-from nodes.frameworks.torch.statistics import RunningStatistics
+from nodes.frameworks.torch.buffers.combining import Buffers
+from nodes.frameworks.torch.buffers.statistics import RunningStatistics
 from nodes.frameworks.torch.transfers import SLICE_SIZE, HostTransfers
 from paramserver.errors import UserError
 from paramserver.shard.reducer.messages import FloatType

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from nodes.frameworks.state.framework import ELEMENTS, LOCAL
-from nodes.frameworks.torch.embedding import row_modules
-from nodes.frameworks.torch.row_sources import StoredRows
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.sparse.embedding import row_modules
+from nodes.frameworks.torch.sparse.row_sources import StoredRows
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.checkpoint import MappedRows, TensorFile, row_tensors
 from paramserver.errors import BadCheckpoint
 

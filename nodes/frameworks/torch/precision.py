@@ -1,4 +1,4 @@
-"""Makes PyTorch round as little as it can in a probe, or differently; see `loop.rounding`.
+"""Makes PyTorch round as little as it can in a probe, or differently; see `loop.checks.rounding`.
 
 Tensors keep their types, and autocast stays on. In float32, the activations might not fit in memory,
 and kernels such as FlashAttention would refuse them.
@@ -16,7 +16,12 @@ import numpy as np
 import torch
 
 from nodes.frameworks.loop import Microbatch
-from nodes.frameworks.loop.measurements import MIN_DISTINCT, MISSING_BITS, ROUNDING, original_type
+from nodes.frameworks.loop.checks.measurements import (
+    MIN_DISTINCT,
+    MISSING_BITS,
+    ROUNDING,
+    original_type,
+)
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.noise import rounding_of
 

@@ -14,7 +14,7 @@ from paramserver.config import (
     TlsConfig,
     read_secret,
 )
-from paramserver.peer import BootstrapInfo, find_local_run, read_bootstrap_info
+from paramserver.launch import BootstrapInfo, find_local_run, read_bootstrap_info
 
 
 class Membership(NamedTuple):

@@ -22,8 +22,8 @@ from nodes.frameworks.worker.membership import Membership
 from nodes.frameworks.worker.restart import Restarter
 from paramserver.base import TERMINATION_SIGNALS, echo, run_loop
 from paramserver.errors import Fenced, ParamserverError, TryAgain
+from paramserver.operating_system import die_with_parent
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
-from paramserver_kernels.operating_system import die_with_parent
 
 FAILED_PATIENCE = 2.0
 """The seconds to wait for open files after a failure, during which the worker is not replaced."""

@@ -30,7 +30,8 @@ from nodes.frameworks.worker.states import WorkerFiles, WorkerStore
 from paramserver.base import POLL_INTERVAL, echo, root_cause, run_loop
 from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
-from paramserver.peer import Peer, watch_lifeline
+from paramserver.launch import watch_lifeline
+from paramserver.peer import Peer
 from paramserver.training import CopyStore, ScriptReplica, ScriptRole
 
 log = logging.getLogger(__name__)

@@ -44,7 +44,7 @@ from paramserver.errors import (
     ScriptFailed,
     UserError,
 )
-from paramserver_kernels.operating_system import die_with_parent
+from paramserver.operating_system import die_with_parent
 
 MAX_ERROR_CHARS = 16_000
 """The limit on an error message, which may list several findings with their remedies."""

@@ -16,8 +16,8 @@ from collections.abc import Collection, Mapping
 from typing import NoReturn
 
 from paramserver.base import pipe_with
-from paramserver.peer import BootstrapInfo
-from paramserver_kernels.operating_system import child_processes
+from paramserver.launch import BootstrapInfo
+from paramserver.operating_system import child_processes
 
 VARIABLE = "_PARAMSERVER_RESTART"
 

@@ -15,8 +15,8 @@ from typing import Self
 
 from nodes.run.detached.checkpoints import copy_checkpoint
 from nodes.run.detached.marker import MARKER_FILE, Marker, read_marker
+from nodes.run.driver.session import create_writers
 from nodes.run.locations import RECIPE_FILE, RECIPE_HEADER
-from nodes.run.session import create_writers
 from paramserver.base import content_hash, echo, write_atomic
 from paramserver.checkpoint import (
     BEST_FILE,
@@ -28,6 +28,7 @@ from paramserver.checkpoint import (
 )
 from paramserver.errors import DirectoryInUse, NotReady, ParamserverError, UserError
 from paramserver.monitor import Tracker
+from paramserver.operating_system import sync_to_disk
 from paramserver.training import (
     EVENTS_FILE,
     LOG_FILE,
@@ -39,7 +40,6 @@ from paramserver.training import (
     RunView,
 )
 from paramserver.training.detached.messages import Part
-from paramserver_kernels.operating_system import sync_to_disk
 
 MAX_QUEUED_POINTS = 300_000
 """The most points that wait for a tracker, which receives those of a whole weekend at once."""

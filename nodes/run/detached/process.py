@@ -1,6 +1,6 @@
 """The main function of a driver's process, whose command-line arguments are ``JOB --lifeline FD``.
 
-`paramserver.peer.driver_process` starts that process.
+`paramserver.launch.driver_process` starts that process.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from nodes.run.detached.successor import Successor
 from paramserver.base import POLL_INTERVAL, cancel_and_wait, echo, new_identity, run_loop
 from paramserver.checkpoint import Manifest, attempt_and_step, open_directory
 from paramserver.cli import start_logging
+from paramserver.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
 from paramserver.errors import NotReady, ParamserverError
-from paramserver.peer import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
-from paramserver.peer.daemon.messages import DriverEndpoint, DriverRegistered, RegisterDriver
+from paramserver.launch import BootstrapInfo, HostedJob, die_with_launcher, read_bootstrap_info
+from paramserver.operating_system import volunteer_for_oom_killer
 from paramserver.rpc import ConnectionPool, Identity, TcpNetwork
 from paramserver.training import RunWriter, StoredRun
-from paramserver_kernels.operating_system import volunteer_for_oom_killer
 
 
 def run_driver(drive: Callable[[bytes, BootstrapInfo], Awaitable[None]]) -> None:

@@ -18,7 +18,7 @@ from paramserver.base import StoredFormat, content_hash, open_file
 from paramserver.checkpoint.storage.bucket import Bucket
 from paramserver.checkpoint.storage.urls import ObjectUrl
 from paramserver.errors import ParamserverError, StorageFailed, storage_error
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 Content = bytes | bytearray | memoryview
 OnProgress = Callable[[int], None]

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paramserver.base import Floats, address_of, aligned
-from paramserver_kernels.operating_system import (
+from paramserver.operating_system import (
     HAS_MEMFD,
     allocate_pages,
     create_memfd,

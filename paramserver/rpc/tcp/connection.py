@@ -24,6 +24,7 @@ from paramserver.errors import (
     ParamserverError,
     Unreachable,
 )
+from paramserver.operating_system import HAS_MEMFD
 from paramserver.rpc.incoming import IncomingRequests
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.pending import PendingRequest, PendingRequests, RequesterMemory
@@ -82,7 +83,6 @@ from paramserver.rpc.wire.messages import (
 )
 from paramserver.rpc.wire.receiver import BodySink, Frame
 from paramserver.rpc.wire.registry import TRANSPORT_KINDS, RequestMessage, decode, is_known_kind
-from paramserver_kernels.operating_system import HAS_MEMFD
 
 A = TypeVar("A")
 

@@ -23,6 +23,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from paramserver.operating_system import unacknowledged_bytes
 from paramserver.rpc.network import Traffic
 from paramserver.rpc.requests import Buffer, byte_view
 from paramserver.rpc.send_budget import SendQuota
@@ -32,7 +33,6 @@ from paramserver.rpc.tcp.tls.session import TlsSession
 from paramserver.rpc.wire.frames import Flags, Limits, check_size, compute_checksum, serialize
 from paramserver.rpc.wire.messages import OfferMemory
 from paramserver.rpc.wire.registry import encode
-from paramserver_kernels.operating_system import unacknowledged_bytes
 
 log = logging.getLogger(__name__)
 

@@ -35,10 +35,10 @@ import numpy as np
 
 from paramserver.base import POLL_INTERVAL, Floats
 from paramserver.errors import BadMessage
+from paramserver.operating_system import allocate_pages, create_memfd, open_memfd
 from paramserver.rpc.receive_budget import RequestBody
 from paramserver.rpc.requests import EMPTY_BODY, copy_bytes
 from paramserver.rpc.tcp.arena import ARENA
-from paramserver_kernels.operating_system import allocate_pages, create_memfd, open_memfd
 
 SEGMENT_SIZE = 49 << 20
 """Size in bytes of the segment for a connection's requests; pages are allocated on demand."""

@@ -18,8 +18,8 @@ import numpy.typing as npt
 from paramserver.base import Floats
 from paramserver.config import KEY_BYTES, Keys, RowBlock, put_rows
 from paramserver.errors import OutOfMemory
+from paramserver.operating_system import prefer_huge_pages
 from paramserver.shard.rows.index import MISSING, KeyIndex, Slots
-from paramserver_kernels.operating_system import prefer_huge_pages
 
 Mask = npt.NDArray[np.bool_]
 

@@ -29,7 +29,7 @@ from paramserver.base.identity import PeerId
 from paramserver.client.connect import Client, open_client
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.errors import ParamserverError
-from paramserver.peer.launch.local_runs import find_local_run
+from paramserver.launch.local_runs import find_local_run
 from paramserver.training.events import EVENTS_FILE
 from tests.harness.process import ROOT, SEPARATE_HOSTS, peers_of
 

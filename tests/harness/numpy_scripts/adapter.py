@@ -10,7 +10,7 @@ import numpy as np
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Collective, Total
 from nodes.frameworks.loop import AdapterOptions, Backend, Microbatch, ModelTensors, Run
-from nodes.frameworks.loop.sums import SubtreeSum
+from nodes.frameworks.loop.step.sums import SubtreeSum
 from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
 from paramserver.shard.reducer.messages import FloatType

@@ -23,7 +23,7 @@ from nodes.builtin.models import file as model_file
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search import journal, records
 from nodes.frameworks.settings import ScriptConfig
-from nodes.run.ssh import record as ssh_record
+from nodes.run.detached.ssh import record as ssh_record
 from paramserver.checkpoint import manifest, saved_map
 from paramserver.checkpoint.messages import Holder
 from paramserver.checkpoint.tables import holders

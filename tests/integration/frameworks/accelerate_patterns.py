@@ -30,7 +30,7 @@ from tqdm import tqdm
 
 import paramserver.accelerate
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from tests.harness.gate import gate
 
 Pattern = Callable[[Any], Any]

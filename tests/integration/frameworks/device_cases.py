@@ -18,7 +18,7 @@ from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.state.variables import fingerprint
 from nodes.frameworks.torch import devices, transfers
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.torch import prepare
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import SavingGroup, new_script

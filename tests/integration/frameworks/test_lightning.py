@@ -29,7 +29,7 @@ from torch.nn.functional import cross_entropy
 
 from nodes.frameworks.adapters import decisions
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 from paramserver.lightning import Strategy
 from tests.harness.previews import long_except, results_of_newcomers

@@ -309,7 +309,9 @@ def test_probes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
         return model.state_dict(), [one.grad for one in (*model.parameters(), unregistered)]
 
     checked = result()
-    monkeypatch.setattr("nodes.frameworks.loop.checks.LoopChecks.run_if_due", lambda _: ())
+    monkeypatch.setattr(
+        "nodes.frameworks.loop.checks.microbatches.LoopChecks.run_if_due", lambda _: ()
+    )
     torch.testing.assert_close(checked, result(), rtol=0, atol=0)
 
 

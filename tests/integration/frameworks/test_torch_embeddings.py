@@ -27,8 +27,8 @@ import paramserver.torch
 from nodes.frameworks.description import Description
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import export_model
-from nodes.frameworks.torch.embedding import row_modules
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.sparse.embedding import row_modules
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver import SparseOptimizer
 from paramserver.checkpoint.rows import add_rows
 from paramserver.config.spec.rows import coalesce, initial_rows, keys_of

@@ -21,11 +21,11 @@ from nodes.frameworks.settings import load_script_config
 from nodes.frameworks.state import Snapshot
 from nodes.frameworks.state.framework import PIECE_BYTES
 from nodes.frameworks.state.restorable import require_restorable
-from nodes.frameworks.torch import spent_gradients
 from nodes.frameworks.torch.backend import TorchBackend
 from nodes.frameworks.torch.scalers import GradScalers
-from nodes.frameworks.torch.state import TORCH
-from nodes.frameworks.torch.tensors import sums_of
+from nodes.frameworks.torch.state import spent_gradients
+from nodes.frameworks.torch.state.conversion import TORCH
+from nodes.frameworks.torch.state.tensors import sums_of
 from paramserver.errors import UserError
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import script_with

@@ -9,7 +9,7 @@ from torch.utils import data
 from nodes.frameworks.data import Part, probes
 from nodes.frameworks.state import Generators, decode, encode
 from nodes.frameworks.torch.loading import open_source
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 from tests.integration.frameworks.torch_models import draw_seeded
 

@@ -19,7 +19,7 @@ from torchao import optim, quantization
 
 import paramserver.torch
 from nodes.frameworks.state import Snapshot, decode, encode, export_model
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 from tests.harness.script_threads import Threads
 from tests.harness.scripts import script_with

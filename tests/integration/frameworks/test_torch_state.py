@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from nodes.frameworks.state import ScriptState, Snapshot, decode, encode, export_model
 from nodes.frameworks.torch.model_file import load_model
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 
 nn = torch.nn

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import paramserver.torch
 from nodes.frameworks.loop.position import END
 from nodes.frameworks.state import Generators
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from tests.harness.gate import gate
 
 SEED = 3

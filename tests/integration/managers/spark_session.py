@@ -40,10 +40,10 @@ from nodes.builtin.inference.trained import TrainedModel
 from nodes.errors import DataError, ModelError
 from paramserver.config.launch import LaunchConfig
 from paramserver.errors import ConfigurationError, NotReady, UserError
-from paramserver.peer.launch.bootstrap import BootstrapInfo
-from paramserver.peer.launch.launcher import LaunchJob, PeerCommand, PeerStatus
-from paramserver.peer.launch.logs import peer_error
-from paramserver.peer.launch.managers.spark import SparkLauncher
+from paramserver.launch.bootstrap import BootstrapInfo
+from paramserver.launch.launcher import LaunchJob, PeerCommand, PeerStatus
+from paramserver.launch.logs import peer_error
+from paramserver.launch.managers.spark import SparkLauncher
 from paramserver.spark import SparkClassifier, SparkModel, SparkRegressor
 from tests.harness.managers.contract import START_TIMEOUT
 from tests.harness.managers.sandbox import wait_for

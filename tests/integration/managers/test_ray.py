@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from paramserver import __version__
-from paramserver.peer.launch.managers.ray.placement import largest_cluster
+from paramserver.launch.managers.ray.placement import largest_cluster
 from tests.harness.gate import Gate
 from tests.harness.managers.contract import (
     CLEANUP_TIMEOUT,

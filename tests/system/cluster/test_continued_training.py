@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 import paramserver
+from nodes.builtin.api.in_process import _Runner
+from nodes.builtin.api.library import TrainResult
 from nodes.builtin.data import load_dataset
-from nodes.builtin.driver.in_process import _Runner
-from nodes.builtin.driver.library import TrainResult
 from nodes.builtin.driver.task import RecipeTask
 from nodes.builtin.recipe.config import Recipe
 from paramserver.checkpoint import OptimizerState, load_latest

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import paramserver
-from nodes.builtin.driver.in_process import _Runner
+from nodes.builtin.api.in_process import _Runner
 from nodes.builtin.inference.trained import TrainedModel
 from nodes.builtin.recipe.loading import load_recipe
 from nodes.errors import ModelError

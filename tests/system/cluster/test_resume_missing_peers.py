@@ -10,7 +10,7 @@ import pytest
 
 from nodes.builtin.driver.resume import recipe_of as resumed_recipe
 from nodes.builtin.driver.session import TrainingSession
-from nodes.run.session import record_outcome
+from nodes.run.driver.session import record_outcome
 from paramserver.base.wording import redirect_echo
 from paramserver.checkpoint.runs.saved import load_latest
 from paramserver.errors import NotReady

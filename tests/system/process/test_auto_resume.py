@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from nodes.run.resume import latest
+from nodes.run.driver.resume import latest
 from paramserver.errors import BadCheckpoint
 from tests.harness.command import error_line, run_in_process
 from tests.harness.numpy_scripts.runs import assert_trained, copy_script, events, passed, start

@@ -19,8 +19,8 @@ from nodes.errors import DataError
 from nodes.run import Cache, Reservation
 from paramserver.base import content_hash
 from paramserver.checkpoint import view_tensors
+from paramserver.operating_system import read_ahead
 from paramserver_kernels.device.cache import write_atomic
-from paramserver_kernels.operating_system import read_ahead
 
 MANIFEST_FILE = "manifest.json"
 BLOCK_SUFFIX = ".safetensors"

@@ -22,7 +22,7 @@ from nodes.builtin.data.remote.mirror import find_remote_tables
 from paramserver.base import LOG_FOLDERS, find_tables, open_file
 from paramserver.checkpoint import STREAM_BYTES, Bucket, ObjectUrl
 from paramserver.errors import StorageFailed
-from paramserver_kernels.operating_system import files_being_written
+from paramserver.operating_system import files_being_written
 
 MAX_LISTING_SHARE = 0.2
 MAX_LISTING_PAUSE = 60.0

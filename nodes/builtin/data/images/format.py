@@ -30,7 +30,7 @@ from nodes.builtin.data.pipeline.config import (
 )
 from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.config import Section
-from paramserver_kernels.operating_system import allowed_cores
+from paramserver.operating_system import allowed_cores
 
 MAX_THREADS = 8
 """The most threads that decode files. Each thread holds one decoded image at its full size."""

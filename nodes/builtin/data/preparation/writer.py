@@ -36,8 +36,8 @@ from nodes.errors import DataError
 from nodes.run import Cache, Progress, Reservation
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
+from paramserver.operating_system import allowed_cores
 from paramserver_kernels.device.cache import write_atomic
-from paramserver_kernels.operating_system import allowed_cores
 
 BLOCK_BYTES = 4 << 20
 """The size of a block, unless a single row is larger."""

@@ -22,7 +22,7 @@ from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, Progress
 from paramserver.base import LOG_FOLDERS, content_hash, find_tables, replace_in_echo, table_refusal
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
 from paramserver.errors import UserError
-from paramserver_kernels.operating_system import sync_to_disk
+from paramserver.operating_system import sync_to_disk
 
 MAX_DOWNLOADS = 8
 _WILDCARD = re.compile(r"[*?\[]")

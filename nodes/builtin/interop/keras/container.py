@@ -22,7 +22,7 @@ import numpy as np
 
 from nodes.errors import ModelError
 from paramserver.base import Floats, import_optional, regular_file_size
-from paramserver_kernels.operating_system import limit_memory_growth
+from paramserver.operating_system import limit_memory_growth
 
 MAX_BYTES = 8 << 30
 MAX_EXPANSION = 20

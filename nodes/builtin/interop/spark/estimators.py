@@ -14,9 +14,9 @@ from pyspark.ml.param import Param, Params, TypeConverters
 from pyspark.ml.param.shared import HasLabelCol
 from pyspark.ml.util import DefaultParamsReadable, DefaultParamsWritable
 
+from nodes.builtin.api.library import train
 from nodes.builtin.data.config import Task
 from nodes.builtin.data.readers.tabular.spark import select_columns
-from nodes.builtin.driver.library import train
 from nodes.builtin.interop.spark.model import OutputParams, SparkModel
 from nodes.errors import DataError
 from paramserver.errors import ConfigurationError, NotReady

@@ -23,7 +23,7 @@ from nodes.frameworks.adapters.run import AdapterRun
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes, Placement, encode
 from nodes.frameworks.state.framework import LOCAL
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 MAX_EPOCHS = 1_000_000
 """Stands for ``max_epochs=-1``."""

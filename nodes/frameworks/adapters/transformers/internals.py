@@ -13,7 +13,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, sort_checkpoints
 from nodes.frameworks.adapters.files import in_main_worker, remove, staged
 from nodes.frameworks.adapters.transformers.ranks import is_main, read_by
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 LOOP_METHODS = frozenset({"_inner_training_loop", "_run_epoch"})
 COUNTERS = ("current_flos", "num_input_tokens_seen", "_total_train_tokens")

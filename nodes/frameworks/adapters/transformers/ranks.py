@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from typing import Any, Literal
 
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 
 Reader = Literal["script", "library", "writer"]
 """Whose code is running. The writer of a checkpoint acts as the main worker, even if there is none."""

@@ -33,7 +33,7 @@ from nodes.frameworks.adapters.transformers.training import (
     is_reporter,
 )
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from nodes.frameworks.versions import warn_if_untested
 from paramserver.errors import UserError
 

@@ -30,7 +30,7 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.state import Attributes
 from nodes.frameworks.state.framework import LOCAL
 from nodes.frameworks.state.trees import package_of
-from nodes.frameworks.torch.state import TORCH
+from nodes.frameworks.torch.state.conversion import TORCH
 from paramserver.errors import UserError
 
 _NOT_ATTRIBUTES = ("model_wrapped", "optimizer", "state", "is_in_train", "_staging")

@@ -70,8 +70,8 @@ def simulated_system(loop: SimulatedLoop, directory: Path) -> Iterator[None]:
         "nodes.frameworks.project.outputs.time": SimpleNamespace(thread_time=loop.time),
         "nodes.frameworks.task.export_model": export_model,
         "nodes.run.cache.MIN_FREE_BYTES": 0,
-        "nodes.run.session.nonblocking_echo": contextlib.nullcontext,
-        "paramserver.peer.launch.supervisor.time": SimpleNamespace(monotonic=loop.time),
+        "nodes.run.driver.session.nonblocking_echo": contextlib.nullcontext,
+        "paramserver.launch.supervisor.time": SimpleNamespace(monotonic=loop.time),
     }
     with contextlib.ExitStack() as stack:
         stack.enter_context(contextlib.chdir(project))

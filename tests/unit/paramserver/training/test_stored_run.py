@@ -17,7 +17,7 @@ from paramserver.checkpoint.storage.directory import Content, LocalDirectory
 from paramserver.checkpoint.storage.identity import init_storage
 from paramserver.config.sections import PeerConfig
 from paramserver.errors import InvalidDocument, LockLost, NotReady, StorageFailed, UserError
-from paramserver.peer.driver_process import DriverJob
+from paramserver.launch.driver_process import DriverJob
 from paramserver.training import Result, StoredDriver
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,

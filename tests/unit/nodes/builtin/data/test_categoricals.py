@@ -9,10 +9,10 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data import DataConfig, Dataset, load_dataset
 from nodes.builtin.data.analysis.tabular import analyze_tabular
 from nodes.builtin.data.tabular.in_memory import write_frames
-from nodes.builtin.driver.in_process import train_in_process
 from nodes.builtin.recipe.loading import load_recipe
 from tests.harness.tables import feature_names, read_inputs
 

@@ -9,7 +9,7 @@ import pytest
 
 from nodes.builtin.driver.resume import match_recipe, recipe_of, stored_recipe
 from nodes.builtin.recipe.loading import load_recipe
-from nodes.run.resume import describe_changes
+from nodes.run.driver.resume import describe_changes
 from paramserver.checkpoint.runs.run_log import RunLog
 from paramserver.checkpoint.runs.saved import load_latest, open_log
 from paramserver.errors import BadCheckpoint, ConfigurationError

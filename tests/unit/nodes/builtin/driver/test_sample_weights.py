@@ -8,11 +8,11 @@ import pyarrow as pa
 import pytest
 
 import paramserver
+from nodes.builtin.api.arguments import RecipeArguments
 from nodes.builtin.data import DataConfig, Schema, load_dataset
 from nodes.builtin.data.preparation import writer
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.sources import save_in_memory
-from nodes.builtin.driver.arguments import RecipeArguments
 from nodes.builtin.inference.metric_state import (
     compute_state,
     deserialize_state,

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
+from nodes.builtin.api.notebook import result_as_html
 from nodes.builtin.data import Schema
-from nodes.builtin.driver.notebook import result_as_html
 from nodes.builtin.driver.task import without_long_lists
 from nodes.builtin.inference.metrics_text import format_report, format_test_summary
 from paramserver.training.result import Result

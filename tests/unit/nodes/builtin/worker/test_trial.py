@@ -146,7 +146,7 @@ def test_local_peers_are_replaced_if_their_gpu_is_skipped(
     monkeypatch.setattr(selection, "icd_files", lambda: ["a driver"])
     result = Result("run", "iris")
     with (
-        mock.patch("nodes.run.session.create_launcher") as create,
+        mock.patch("nodes.run.driver.session.create_launcher") as create,
         TrainingSession(result, output=tmp_path / "run") as session,
     ):
         session.prepare(with_peers(recipe_with(), 2))

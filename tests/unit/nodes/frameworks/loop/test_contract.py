@@ -305,7 +305,7 @@ def test_a_large_variable_counts_as_shared_only_once_it_is(has_time: bool, three
 
     with (
         mock.patch.object(three.workers["b"], "note_variables_shared") as note,
-        mock.patch("nodes.frameworks.loop.budget.Budget.allows", side_effect=allows),
+        mock.patch("nodes.frameworks.loop.checks.budget.Budget.allows", side_effect=allows),
     ):
         values(three.run(script))
 
@@ -454,7 +454,7 @@ def test_members_repeat_the_comparison(
         for count, batch in enumerate(run.steps(BATCHES * 2)):
             step(run, batch, 1 + (count > 6))
 
-    monkeypatch.setattr("nodes.frameworks.loop.budget.FREE_SECONDS", 1000)
+    monkeypatch.setattr("nodes.frameworks.loop.checks.budget.FREE_SECONDS", 1000)
     results = Threads(tmp_path, b=("step", 3)).run(script)
     assert isinstance(results["b"].exception(), NotAdmitted)
     assert results["a"].exception() is None

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodes.run.resume import latest
+from nodes.run.driver.resume import latest
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.table import TableSpec
 from paramserver.errors import BadCheckpoint, UserError

@@ -7,8 +7,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from nodes.builtin.api.in_process import train_in_process
 from nodes.builtin.data import Schema
-from nodes.builtin.driver.in_process import train_in_process
 from nodes.errors import DataError
 from tests.harness.tables import csv_text, feature_names, load_text, read_inputs
 
