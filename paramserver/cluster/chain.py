@@ -3,7 +3,7 @@
 Implements chain replication (van Renesse and Schneider 2004) over a log of numbered changes:
 updates of a slice, or scheduler commands. The primary appends changes, and each replica forwards
 them to its successor in batches. A change is committed once all downstream replicas have it; only
-then may clients see it. `docs/concepts/replication.md` describes the protocol and every crash point.
+then may clients see it. `docs/concepts/replication.md` describes the protocol.
 
 The caller passes ``now`` in seconds of a monotonic clock.
 """
