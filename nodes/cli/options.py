@@ -41,7 +41,7 @@ DEVICE_HELP = "auto, all (a peer per GPU), cpu, gpu, numpy, or a device index or
 
 
 peer_option = partial(panel_option, "Peers to start")
-"""Returns an option for the peers that a command starts; see `panel_option`."""
+"""Creates an option that ``--help`` lists under "Peers to start"; see `panel_option`."""
 
 
 Device = Annotated[str | None, peer_option(DEVICE_HELP)]

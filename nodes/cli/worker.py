@@ -161,7 +161,7 @@ def worker_commands(
 
 
 def _run_workers(commands: Mapping[str, Sequence[str]]) -> NoReturn:
-    """Run workers as child processes, and exit as the first one that fails does."""
+    """Run workers as child processes. If one fails, exit with its exit code or termination signal."""
     code = run_loop(run_together("paramserver", commands))
     if -code in TERMINATION_SIGNALS:
         exit_by_signal(signal.Signals(-code))

@@ -131,7 +131,10 @@ class DilocoConfig(Section):
         """Return DiLoCo's outer optimizer, with which the shards apply the workers' mean update."""
         schedule = []
         n = 0
-        while self.momentum_warmup and (limit := n / (n + 3)) < self.momentum:
+        while self.momentum_warmup:
+            limit = n / (n + 3)
+            if limit >= self.momentum:
+                break
             schedule.append((n, round(limit, 3)))
             n += 1 + n // 3  # a short list, because the cluster map contains it
         momentum = (*schedule, (n, self.momentum)) if schedule else self.momentum
@@ -198,8 +201,10 @@ class RunSettings(Section):
     @model_validator(mode="before")
     @classmethod
     def _default_local_steps(cls, values: Any) -> Any:
-        is_diloco = isinstance(values, dict) and values.get("mode") == "diloco"
-        if is_diloco and isinstance(train := values.get("train", {}), dict):
+        if not isinstance(values, dict) or values.get("mode") != "diloco":
+            return values
+        train = values.get("train", {})
+        if isinstance(train, dict):
             return {**values, "train": {"local_steps": DEFAULT_DILOCO_STEPS, **train}}
         return values
 
@@ -232,7 +237,8 @@ class RunSettings(Section):
             "zookeeper": make_absolute(cluster.zookeeper, ("auth_file", *files)),
             "tls": make_absolute(cluster.tls, files),
         }
-        if (shared := cluster.shared_cache) and not shared.startswith("~") and ":/" not in shared:
+        shared = cluster.shared_cache
+        if shared and not shared.startswith("~") and ":/" not in shared:
             update["shared_cache"] = str(Path(shared).absolute())
         sections = {
             "cluster": make_absolute(cluster, ["secret_file"]).model_copy(update=update),
@@ -248,8 +254,9 @@ _AnySection = TypeVar("_AnySection", bound=Section)
 
 def make_absolute(section: _AnySection, keys: Iterable[str]) -> _AnySection:
     """Return a section in which the paths under ``keys`` are absolute, if they are set."""
-    paths = {key: path.absolute() for key in keys if (path := getattr(section, key)) is not None}
-    return section.model_copy(update=paths)
+    paths = {key: getattr(section, key) for key in keys}
+    absolute = {key: path.absolute() for key, path in paths.items() if path is not None}
+    return section.model_copy(update=absolute)
 
 
 def check_protected_keys(loaded: LoadedConfig[Any], name: str) -> None:

@@ -1,4 +1,4 @@
-"""What the commands need to know of a detached run, on a standing cluster or on SSH hosts."""
+"""The interface through which commands reach a detached run, on a cluster or on SSH hosts."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class DetachedRun(Protocol):
         """
 
     async def on_downloaded(self) -> None:
-        """React to the fact that the run has ended, and that all its files are safe in `directory`."""
+        """Clean up after the run has ended and all its files have been saved in `directory`."""
 
 
 OpenRun = contextlib.AbstractAsyncContextManager[DetachedRun]

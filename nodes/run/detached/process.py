@@ -49,7 +49,10 @@ def run_driver(drive: Callable[[bytes, BootstrapInfo], Awaitable[None]]) -> None
 async def drive_on_host(
     create: Callable[[RunWriter], Successor[Any]], document: bytes, daemon: BootstrapInfo
 ) -> None:
-    """Drive the run over SSH whose `HostedJob` is ``document``, with the session from ``create``."""
+    """Drive a run on an SSH host, and send heartbeats to that host's daemon meanwhile.
+
+    ``document`` is the run's `HostedJob` as JSON, and ``create`` returns the session that trains it.
+    """
     job = HostedJob.model_validate_json(document)
     with open(int(sys.argv[-1]), "rb", closefd=False) as lifeline:  # noqa: ASYNC230
         variables = json.loads(lifeline.readline())

@@ -33,11 +33,11 @@ from paramserver.launch import (
 )
 
 PlanPeers = Callable[[RunSettings], Peers]
-"""`nodes.run.driver.peers.plan_peers`, with all of its arguments but the settings."""
+"""Returns the peers for given settings. It is `plan_peers` with its other arguments bound."""
 
 
 class Survey(NamedTuple):
-    """The ``hosts`` of a run, of which those that are ready have installed its ``packages``."""
+    """The SSH hosts of a run after their preparation, and the packages installed on the ready ones."""
 
     hosts: Sequence[SurveyedHost]
     packages: Packages
@@ -82,7 +82,7 @@ def place_peers(
     *,
     script: bool,
 ) -> Peers:
-    """Assign the peers of a driver on this machine to surveyed ``hosts``.
+    """Assign a run's peers to ``hosts``, when the driver runs on the user's machine.
 
     ``slot`` is the run's index among the concurrent trials of a search, if it is one. Its workers take
     the places that follow those of the earlier trials.
@@ -94,7 +94,9 @@ def place_peers(
 def place_on_daemons(
     settings: RunSettings, plan: PlanPeers, daemons: Daemons, *, script: bool
 ) -> Peers:
-    """Assign the peers of a driver on a host to the hosts of ``daemons``, and to any that come later.
+    """Assign a run's peers to the hosts of ``daemons``, when the driver runs on one of those hosts.
+
+    The result can also plan the peers of hosts that join later.
 
     Raises:
         UserError: The settings are invalid.
@@ -111,7 +113,7 @@ def _is_outbound(host: SurveyedHost) -> bool:
 
 
 class _Planner:
-    """Plans the peers of one run. Each is named after its host, so that every message names that."""
+    """Assigns one run's peers to hosts. A peer's name includes its host, so that messages show it."""
 
     def __init__(
         self,
@@ -188,7 +190,7 @@ class _Planner:
         )
 
     def _count(self, least: int, most: int, shards: int) -> Peers:
-        """Return peers without hosts: from ``least`` to ``most`` workers, and any dedicated shards."""
+        """Plan ``least`` to ``most`` workers and any dedicated shards, not yet assigned to hosts."""
         counts: dict[str, int | None] = {"peers": least, "max_workers": most}
         if self._is_dedicated:
             counts |= {"peers": None, "workers": least, "shards": shards}
@@ -203,7 +205,11 @@ class _Planner:
         outbound: Collection[str],
         slot: int | None,
     ) -> Peers:
-        """Give the workers the last places of ``taken``, and the shards ``shard_hosts`` in turn."""
+        """Assign each peer to a host, and rename it after that host.
+
+        ``taken`` has one host for each worker, after any entries that belong to earlier trials. The
+        shards are distributed over ``shard_hosts`` round-robin.
+        """
         settings = self._settings
         given = peers.job.commands
         commands: dict[str, PeerCommand] = {}
@@ -247,7 +253,10 @@ class _Planner:
 
 
 def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str | None:
-    """Return the address at which all hosts reach this machine, or announce tunnels and return None."""
+    """Return the address at which all hosts can reach this machine.
+
+    The result is None if they have to use SSH tunnels instead. The user is then told why.
+    """
     remote = [host for host in hosts if host.name != LOCALHOST]
     if not remote:
         return LOOPBACK
@@ -275,7 +284,7 @@ def _driver_address(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> str
 
 
 def _places(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> list[SurveyedHost]:
-    """Return each host once for each worker that it has room for, with the hosts taking turns."""
+    """List the hosts round-robin, repeating each as many times as it has room for workers."""
     launch = settings.launch
     per_gpu = workers_per_gpu(launch.gpus)
     if settings.device.select in ("cpu", "host", "numpy"):
@@ -288,7 +297,7 @@ def _places(settings: RunSettings, hosts: Sequence[SurveyedHost]) -> list[Survey
 
 
 def _with_share_of_cores(command: PeerCommand, host: SurveyedHost, workers: int) -> PeerCommand:
-    """Give a worker as many threads as it would have in a local run of ``workers`` on its host."""
+    """Limit a worker's threads to an equal share of a host's cores, which ``workers`` workers use."""
     variables = dict(command.environment)
     for name in variables.keys() & {*THREAD_VARIABLES, *SCRIPT_THREAD_VARIABLES}:
         if host.is_ready:
@@ -318,7 +327,7 @@ def _with_chosen_gpus(settings: RunSettings, host: SurveyedHost) -> SurveyedHost
 
 
 def _with_gpu(command: PeerCommand, host: SurveyedHost, index: int, *, script: bool) -> PeerCommand:
-    """Show a host's worker number ``index`` only its own GPU."""
+    """Return the command of a host's worker number ``index``, with only that worker's GPU visible."""
     gpu = host.gpus[index % len(host.gpus)]
     variables = {host.gpu_variable: gpu} if script and host.is_ready else gpu_environment([gpu])
     return replace(command, environment={**command.environment, **variables})

@@ -94,7 +94,7 @@ async def new_cluster(
 async def hosted_cluster(
     settings: RunSettings, run: str, daemons: Daemons, page: RunPage
 ) -> AsyncIterator[tuple[Peer, BootstrapInfo]]:
-    """Like `new_cluster`, for a driver on an SSH host, which tells its daemon how to reach it.
+    """Like `new_cluster`, but for a driver on an SSH host. The host's daemon is told the address.
 
     The user's settings for listening describe another machine, so they do not apply. The status page
     needs a token even on loopback, because the host may have other users.
@@ -213,7 +213,10 @@ class LaunchedPeers:
         return job.commands
 
     def check(self) -> bool:
-        """Stop waiting for hosts that have gone before the run's start; see `Supervisor.check`."""
+        """Check the peers with `Supervisor.check`, and return its result.
+
+        Before the run has started, this also stops the driver from waiting for hosts that are gone.
+        """
         if self._driver and self._peers.plan_host and not self.supervisor.run_started:
             self.begin_attempt(self._driver)
         return self.supervisor.check()

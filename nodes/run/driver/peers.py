@@ -192,7 +192,8 @@ def count_script_workers(settings: RunSettings) -> int | None:
             return None
         gpus = ["0"]
     count = max(len(gpus) * workers_per_gpu(settings.launch.gpus), cluster.min_workers)
-    count = min(count, cluster.max_workers or count)
+    if cluster.max_workers:
+        count = min(count, cluster.max_workers)
     echo(
         f"starting {pluralize(count, 'worker')} for {pluralize(len(gpus), 'GPU')} ({source}); "
         "--peers sets another number"
@@ -259,39 +260,81 @@ def plan_peers(
     if local:
         _check_local_resources(launch, count + shards)
         raise_open_file_limit(count + shards)
-    keys = _inherited_keys(settings)
-    if join is not None or (script and local and not is_loopback(cluster.host)):
-        # These peers meet others that the run did not start, so they need its network settings.
-        keys |= non_default_keys("cluster", cluster)
-    common = to_options({key: keys[key] for key in keys if key not in DRIVER_KEYS})
-    common += join or ()
+    common = _common_options(settings, join, script=bool(script))
     commands = {}
     on_shards = _shard_device(settings, script=bool(script))
     for name in (f"shard-{index}" for index in range(shards)):
         options = ("start", *to_options({"--name": name, "device.select": on_shards}), *common)
         commands[name] = PeerCommand("paramserver", options, environment(1))
-    workers = [f"{'worker' if dedicated else 'peer'}-{index}" for index in range(count)]
-    gpus = _local_gpus(settings, (slot + 1) * count) if local and not script else []
+    workers = _worker_commands(settings, run, count, slot, script, common)
+    commands |= workers
+    least = cluster.worker_count + shards
+    cpus = settings.device.cores or 1
+    job = LaunchJob(run, commands, least, launch, directory, cluster.advertise, cpus)
+    return Peers(job, frozenset(workers))
+
+
+def _common_options(
+    settings: RunSettings, join: Sequence[str] | None, *, script: bool
+) -> list[str]:
+    """Return the command-line options that all peers of a run get."""
+    cluster = settings.cluster
+    keys = _inherited_keys(settings)
+    local = settings.launch.on == "local"
+    if join is not None or (script and local and not is_loopback(cluster.host)):
+        # These peers meet others that the run did not start, so they need its network settings.
+        keys |= non_default_keys("cluster", cluster)
+    options = to_options({key: keys[key] for key in keys if key not in DRIVER_KEYS})
+    if join is not None:
+        options += join
+    return options
+
+
+def _worker_commands(
+    settings: RunSettings,
+    run: str,
+    count: int,
+    slot: int,
+    script: Sequence[str],
+    common: Sequence[str],
+) -> dict[str, PeerCommand]:
+    """Return the commands of ``count`` workers by name, each with its own cores and device.
+
+    ``common`` are the options of all peers. `plan_peers` describes the other arguments.
+    """
+    launch = settings.launch
+    if settings.cluster.dedicated or script:
+        prefix = "worker"
+        roles = "worker"
+    else:
+        prefix = "peer"
+        roles = "shard,worker"
+
+    gpus: list[str] = []
+    gpu_variables: list[dict[str, str]] = []
+    local = launch.on == "local"
+    if local and script:
+        gpu_variables = _script_gpus(count, launch.gpus)
+    elif local:
+        gpus = _local_gpus(settings, (slot + 1) * count)
     devices = islice(cycle(gpus or [_worker_device(settings)]), slot * count, None)
-    visible = _script_gpus(count, launch.gpus) if local and script else []
+
+    commands = {}
     for index, cores in enumerate(partition_cores(count) if local else [set()] * count):
+        name = f"{prefix}-{index}"
         threads = settings.device.cores or max(len(cores), 1)
         variables = environment(threads)
         if script:
             own = ["--run", run, "--", *script]
             variables |= dict.fromkeys(SCRIPT_THREAD_VARIABLES, str(threads))
-            variables |= visible[index] if visible else {}
+            if gpu_variables:
+                variables |= gpu_variables[index]
         else:
-            own = ["--roles", "worker" if dedicated else "shard,worker", "--device", next(devices)]
-        options = ("worker", "--name", workers[index], *common, *own)
+            own = ["--roles", roles, "--device", next(devices)]
+        options = ("worker", "--name", name, *common, *own)
         pinned = frozenset(cores if threads <= len(cores) else ())
-        commands[workers[index]] = PeerCommand(
-            "paramserver", options, variables, pinned, launch.gpus
-        )
-    least = cluster.worker_count + shards
-    cpus = settings.device.cores or 1
-    job = LaunchJob(run, commands, least, launch, directory, cluster.advertise, cpus)
-    return Peers(job, frozenset(workers))
+        commands[name] = PeerCommand("paramserver", options, variables, pinned, launch.gpus)
+    return commands
 
 
 def check_reserved_gpus(settings: RunSettings) -> list[str]:
@@ -343,11 +386,13 @@ def _script_gpus(workers: int, share: float) -> list[dict[str, str]]:
     """
     variable, found = find_gpus()
     if not share:
-        several = workers > 1 and len(found or ()) > 1
-        return [{variable: gpu} for gpu in islice(cycle(found or ()), workers * several)]
+        if workers <= 1 or found is None or len(found) <= 1:
+            return []
+        return [{variable: gpu} for gpu in islice(cycle(found), workers)]
     per_gpu = workers_per_gpu(share)
     needed = -(-workers // per_gpu)
-    found = found if found is not None else list(map(str, range(needed)))
+    if found is None:
+        found = [str(index) for index in range(needed)]
     if len(found) < needed:
         raise UserError(
             f"{pluralize(workers, 'worker')} with --gpus {share:g} need "

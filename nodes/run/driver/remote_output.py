@@ -63,9 +63,12 @@ RUNNING_FILES = (*SAVED_DATA_FILES, RECIPE_FILE, EVENTS_FILE)
 FINAL_FILES = (MODEL_FILE, BEST_FILE, "*.log", RESULT_FILE)
 """The files to upload at the end. No others are, as the directory may have the cluster's secret."""
 OUTCOME_FILES = (RESULT_FILE, BEST_FILE)
-"""The final files that no longer describe the run once another attempt has replaced them locally."""
+"""The files that describe how an attempt ended. Uploads delete them once they are gone locally."""
 DRIVER_FILE = ".driver"
-"""The file that records a directory's place in the log of a URL, so that its upload can be finished."""
+"""The file that records the URL, log segment and owner ID under which a directory is uploaded.
+
+``paramserver runs upload`` needs them to finish an upload that has failed.
+"""
 _OTHER_URL = re.compile(r"([a-z][a-z0-9+]+):/")
 
 
@@ -216,7 +219,7 @@ class RemoteOutput:
 
 
 class _Upload:
-    """Copies the files of a run's ``directory`` to ``url``, for as long as ``log`` is not fenced."""
+    """Copies the files of a run's ``directory`` to ``url``, until another driver takes the run over."""
 
     def __init__(self, directory: Path, url: ObjectUrl, log: RunLog) -> None:
         self._directory = directory
@@ -240,7 +243,10 @@ class _Upload:
     ) -> None:
         """Upload the files that have changed, and delete the outcome of an earlier attempt."""
         for path in (path for one in patterns for path in sorted(self._directory.glob(one))):
-            if path.is_file() and self._uploaded.get(path.name) != (identity := _identity(path)):
+            if not path.is_file():
+                continue
+            identity = _identity(path)
+            if self._uploaded.get(path.name) != identity:
                 self.log.take_over()  # raises if another driver owns the prefix by now
                 self._store.write_file(path.name, path, on_progress)
                 self._uploaded[path.name] = identity
@@ -342,7 +348,8 @@ def upload_run(directory: Path, location: Path, timeout: float) -> ObjectUrl:
         NotReady: The store is unreachable.
         TryAgain, LockLost: The upload failed.
     """
-    if not isinstance(url := _parse(location), ObjectUrl):
+    url = _parse(location)
+    if not isinstance(url, ObjectUrl):
         raise UserError(f"{url}: expected a URL, such as s3://bucket/runs/first")
     if not (directory / MODEL_FILE).is_file() and not has_checkpoints(directory):
         raise UserError(f"{directory}: contains neither a model nor a checkpoint")
@@ -369,13 +376,13 @@ def _identity(path: Path) -> tuple[int, ...]:
 def _parse(location: str | Path) -> Path:
     """Parse a path or a URL; raise `UserError` if the URL's bucket cannot be used."""
     path = parse_path(location)
-    if not isinstance(path, ObjectUrl) and (match := _OTHER_URL.match(str(path))):
-        raise UserError(
-            f"{match[1]}:// is not supported: use a path, or {'://, '.join(SCHEMES)}://"
-        )
     if isinstance(path, ObjectUrl):
         # A `Directory` would report a missing bucket or wrong credentials as an outage.
         next(Bucket(path.bucket).list((path / CHECKPOINTS_DIR).key), None)
+    elif match := _OTHER_URL.match(str(path)):
+        raise UserError(
+            f"{match[1]}:// is not supported: use a path, or {'://, '.join(SCHEMES)}://"
+        )
     return path
 
 

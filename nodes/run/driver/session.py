@@ -96,7 +96,8 @@ def record_outcome(result: Result) -> Iterator[None]:
         raise
     finally:
         # A run that has ended elsewhere, or earlier, comes with its own duration.
-        result.total_seconds = result.total_seconds or time.monotonic() - started
+        if not result.total_seconds:
+            result.total_seconds = time.monotonic() - started
         try:
             result.write()
         except NotReady as error:
@@ -207,7 +208,7 @@ class Session(ABC, Generic[P]):
         script: Path | None = None,
         slot: int | None = None,
     ) -> Peers:
-        """Return the peers of ``plan``, with their hosts if the run chooses them; see `hosts`."""
+        """Plan the run's peers by calling ``plan``. With ``--on ssh``, also assign them to hosts."""
         if settings.launch.on != "ssh":
             return plan(settings)
         from nodes.run.driver.hosts import (  # slow to import
@@ -270,7 +271,10 @@ class Session(ABC, Generic[P]):
     async def submitting(
         self, settings: RunSettings, opening: OpenRun
     ) -> AsyncIterator[DetachedRun]:
-        """Submit the run by entering ``opening``, and make the directory its local copy."""
+        """Mark the directory as the copy of a detached run, submit that run, and yield its connection.
+
+        Entering ``opening`` submits the run. If that fails, the previous marker is restored.
+        """
         marker = Marker(
             run=self.result.run,
             keep=settings.checkpoint.keep,
@@ -287,9 +291,8 @@ class Session(ABC, Generic[P]):
                 undo.callback(previous.write, self.directory)
             else:
                 undo.callback((self.directory / MARKER_FILE).unlink, missing_ok=True)
-            marker.write(
-                self.directory
-            )  # first, because this machine may die during the submission
+            # The marker comes first, because this machine may die during the submission.
+            marker.write(self.directory)
             async with opening as run:
                 undo.pop_all()
                 yield run
@@ -318,7 +321,8 @@ class Session(ABC, Generic[P]):
         From now on the run's directory is kept even if the run fails. If the output is a URL, this
         method also fences any earlier driver there.
         """
-        if (remote := self._remote) is not None:
+        remote = self._remote
+        if remote is not None:
             upload = remote.start(config.upload_timeout)
             plan = replace(plan, log=remote.log, url=str(remote.url), upload=upload)
         elif plan.log is None:
@@ -351,7 +355,8 @@ class Session(ABC, Generic[P]):
 
         self._task = asyncio.current_task()
         self._progress = progress
-        page = self._page = RunPage(result)
+        page = RunPage(result)
+        self._page = page
         history = self._earlier_history()
         with EventLog(self.directory / EVENTS_FILE) as events, progress, nonblocking_echo():
             if not self._resuming:  # a resumed run keeps its old result until it starts
@@ -366,10 +371,11 @@ class Session(ABC, Generic[P]):
             except asyncio.CancelledError:
                 if not self._stop_requested:
                     raise
-                begun = self._driver is not None and (self._driver.started or result.restarts > 0)
-                lost = "stopped immediately, so the last steps are lost"
                 result.status = "stopped"
-                result.error = lost if begun else STOPPED_EARLY
+                if self._driver is not None and (self._driver.started or result.restarts > 0):
+                    result.error = "stopped immediately, so the last steps are lost"
+                else:
+                    result.error = STOPPED_EARLY
             except Exception as error:  # the status is "done" before the model has been saved
                 result.fail(error)
                 raise
@@ -381,7 +387,8 @@ class Session(ABC, Generic[P]):
 
     def _earlier_history(self) -> History:
         history = History()
-        if (checkpoint := self._checkpoint) is not None:
+        checkpoint = self._checkpoint
+        if checkpoint is not None:
             history.load(checkpoint.home / EVENTS_FILE, checkpoint.run["epochs_done"])
         return history
 
@@ -484,7 +491,7 @@ class Session(ABC, Generic[P]):
 def create_writers(
     config: TrackingConfig, run: str, steps: int, parameters: Mapping[str, object]
 ) -> list[Writer]:
-    """Return the writers to the user's trackers, which already have the run's first ``steps``."""
+    """Return a writer for each configured tracker. ``steps`` is the step at which the run starts."""
     writers: list[Writer] = []
     if config.tensorboard is not None:
         writers.append(TensorBoardWriter(config.tensorboard / run, steps))
@@ -504,7 +511,7 @@ def _refuse_detached(directory: Path) -> None:
 
 
 def _require_own_result(path: Path) -> None:
-    """Raise `UserError` if the result file that a new run replaces is not that of an earlier run."""
+    """Raise `UserError` if ``path`` holds anything but a run's result, as it will be overwritten."""
     try:
         if content := path.read_bytes():
             Result(**json.loads(content))

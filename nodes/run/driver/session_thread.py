@@ -100,7 +100,10 @@ class SessionRun:
         The callbacks run on the calling thread, so that a slow callback cannot delay the event loop's
         heartbeats.
         """
-        while self._callbacks and (event := self._mailbox.get()) is not None:
+        while self._callbacks:
+            event = self._mailbox.get()
+            if event is None:
+                return
             for callback in self._callbacks:
                 try:
                     self.in_callback = True

@@ -31,7 +31,7 @@ from paramserver.rpc import ConnectionPool, Identity, Routes, TcpNetwork, relay_
 from paramserver.training import StoredRuns
 
 CHECK_INTERVAL = 0.05
-"""Seconds between two looks at the threads of the logins."""
+"""Seconds between checks while waiting for an SSH login, which runs on another thread."""
 
 
 class SshRun:
@@ -111,13 +111,17 @@ class SshRun:
         return login
 
     async def wait_for_logins(self, hosts: Iterable[str]) -> None:
-        """Log in to hosts, and wait for the end of each first attempt, which has its own limits."""
+        """Log in to ``hosts``, and wait until each first attempt has succeeded, failed or timed out."""
         for login in [*map(self.log_in, hosts)]:
             while login.is_first and not login.has_ended:  # noqa: ASYNC110 (a thread sets these)
                 await asyncio.sleep(CHECK_INTERVAL)
 
     async def wait_for_driver_host(self) -> None:
-        """Wait for the first login to the driver's host, and raise if none can ever succeed."""
+        """Wait for the first attempt to log in to the driver's host.
+
+        The method raises `TryAgain` if that has failed and no remote login is still active, and
+        `UserError` if the run is not on its hosts.
+        """
         if self.record.read().is_closed:
             raise UserError(f"run {self.name} is no longer on its hosts")
         appointment = self.record.read().appointment
@@ -215,7 +219,7 @@ class SshRun:
                 await asyncio.sleep(POLL_INTERVAL)
 
     async def _relay(self, connect: Callable[[], Awaitable[socket.socket]], port: int = 0) -> str:
-        """Return a loopback address whose connections are passed on to where ``connect`` leads."""
+        """Listen on a loopback port that forwards to ``connect()``, and return its address."""
         listener = self._cleanup.enter_context(socket.create_server((LOOPBACK, port)))
         listener.setblocking(False)
         await self._cleanup.enter_async_context(relay_connections(listener, connect))

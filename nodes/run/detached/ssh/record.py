@@ -143,7 +143,10 @@ class RunRecord:
                 edited.directory = directory.resolve()
 
     def close(self, remaining: Mapping[str, SurveyedHost]) -> None:
-        """Record that only the ``remaining`` hosts may have files left, and forget the variables."""
+        """Mark the run as downloaded or deleted, and erase its environment variables from the record.
+
+        ``remaining`` are the hosts that could not delete the run's files yet.
+        """
         with self.editing() as info:
             if not info.is_closed and awaits_files(info.directory, info.daemons.run):
                 (info.directory / MARKER_FILE).unlink()  # which would keep every new run out

@@ -177,7 +177,11 @@ def _describe(
 
 
 async def _hand_over(run: SshRun, driver: str, inputs: RunInputs, *, with_localhost: bool) -> None:
-    """Start the daemons, and submit the run. All know the driver's host before the laptop may leave."""
+    """Start the hosts' daemons, and submit the run to the host ``driver``.
+
+    The daemons learn which host drives the run before this returns, because the user's machine may
+    disconnect afterward.
+    """
     ready = [name for name, host in run.record.read().hosts.items() if host.is_ready]
     # This keeps the daemons of fast hosts from exiting while a slow one starts.
     keeping = asyncio.create_task(run.failover.supervise())
