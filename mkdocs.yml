@@ -102,6 +102,9 @@ nav:
       - reference/files.md
       - reference/followed-sources.md
       - reference/client-memory.md
+      - reference/pipeline-steps.md
+      - reference/ssh-hosts.md
+      - reference/script-limits.md
       - reference/script-state.md
       - reference/script-checks.md
       - reference/events.md
