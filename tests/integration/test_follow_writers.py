@@ -255,7 +255,6 @@ from pyspark.sql import SparkSession
 
 events = Path(sys.argv[1])
 spark = SparkSession.builder.master("local[1]").getOrCreate()
-spark.conf.set("spark.sql.streaming.fileSink.log.compactInterval", 4)
 spark.conf.set("spark.sql.streaming.fileSink.log.cleanupDelay", 0)
 spark.conf.set("spark.sql.streaming.minBatchesToRetain", 2)
 rows = spark.readStream.schema("price double, row long").option("maxFilesPerTrigger", 1)
