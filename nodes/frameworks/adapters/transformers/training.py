@@ -291,7 +291,7 @@ class Training:
                 until=lambda: self._batches_left() <= 0,
             )
             self._batches = iter(steps)  # type: ignore[assignment]
-            self._start = 0  # type: ignore[assignment]
+            self._start = 0
 
     def _batches_left(self) -> int:
         """Return the number of this epoch's batches from the current step on.
