@@ -72,11 +72,8 @@ def gpu_counts() -> dict[str, int]:
     """Return the numbers of "amd", "nvidia" and "intel" GPUs that Linux's drivers list."""
 
     def values(pattern: str) -> list[str]:
-        return [
-            text
-            for file in Path("/sys/class").glob(pattern)
-            if (text := read_system_file(file).strip())
-        ]
+        texts = [read_system_file(file).strip() for file in Path("/sys/class").glob(pattern)]
+        return [text for text in texts if text]
 
     intel = [
         device

@@ -63,9 +63,10 @@ class SerialExecutor(Executor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """End the thread after its calls; see `concurrent.futures.Executor.shutdown`."""
         self._is_shut_down = True
-        with contextlib.suppress(Empty):
-            while cancel_futures and (call := self._calls.get_nowait()) is not None:
-                call[0].cancel()
+        if cancel_futures:
+            with contextlib.suppress(Empty):
+                while (call := self._calls.get_nowait()) is not None:
+                    call[0].cancel()
         self._calls.put(None)
         if wait and self._thread is not None:
             self._thread.join()

@@ -130,7 +130,8 @@ def _version_numbers(keys: Iterable[str], listing: LogListing) -> dict[int, LogP
     for folder in sorted({key.partition("/")[0] for key in keys}):
         position, name = parse_position(folder)
         is_unfinished = position == listing.next or position in listing.seals
-        if position is not None and not is_unfinished and (match := _VERSION.search(name)):
+        match = _VERSION.search(name)
+        if position is not None and not is_unfinished and match:
             numbers[int(match[1])] = position
     return numbers
 
@@ -156,12 +157,14 @@ class CheckpointLog:
             return {at for at, rest, size in found if at and rest == suffix and size >= min_size}
 
         acknowledged = having(".ack")
-        following = LogPosition(0, 0)
         checkpoints = having(".json", 1) | acknowledged
-        if (last := max(having(".json") | acknowledged, default=None)) is not None:
+        last = max(having(".json") | acknowledged, default=None)
+        if last is None:
+            following = LogPosition(0, 0)
+        elif last in checkpoints:
+            following = LogPosition(last.segment, last.number + 1)
+        else:  # a seal has ended the segment
             following = LogPosition(last.segment + 1, 0)
-            if last in checkpoints:
-                following = LogPosition(last.segment, last.number + 1)
         newest_first = sorted(checkpoints, reverse=True)
         dropped = _TOMBSTONE in sizes
         lineage = sorted(checkpoints - having(".superseded"), reverse=True)
@@ -185,7 +188,11 @@ class CheckpointLog:
         # The folders are listed first, so that those of a live writer are never ahead of the log.
         keys = self.directory.list("")
         listing = self.listing()
-        folders = {key.partition("/")[0]: at for key in keys if (at := _own_position(key))}
+        folders = {}
+        for key in keys:
+            position = _own_position(key)
+            if position is not None:
+                folders[key.partition("/")[0]] = position
         folders.pop("log", None)
         if not listing.checkpoints and {*folders.values()} - {*listing.seals, listing.next}:
             return sorted(folders)
@@ -209,11 +216,13 @@ class CheckpointLog:
             Rejected: The table was dropped.
         """
         conflicts = 0
-        while (listing := self.listing()).next.segment < segment and not listing.dropped:
+        listing = self.listing()
+        while listing.next.segment < segment and not listing.dropped:
             if not self.directory.create(f"log/{listing.next}.json", b""):
                 conflicts += 1
             if conflicts > MAX_SEAL_CONFLICTS:
                 raise NotReady(f"cannot take over {self.location}: another process keeps writing")
+            listing = self.listing()
         self._check_writable(listing, segment)
         return listing
 
@@ -229,7 +238,8 @@ class CheckpointLog:
         elif manifest.sizes.items() <= sizes.items():
             last, _ = parse_position(manifest.folder)
             assert last is not None
-            self._delete(key for key in sizes if (_own_position(key) or last) > last)
+            positions = {key: _own_position(key) for key in sizes}
+            self._delete(key for key, at in positions.items() if at is not None and at > last)
             self.directory.write(f"log/{last}.json", encode_manifest(manifest))
             self.directory.create(f"log/{last}.ack", b"")
         self.directory.create(f"log/{LogPosition(segment - 1, 0)}.json", b"")
@@ -245,8 +255,11 @@ class CheckpointLog:
             skip its checkpoint if the manifest has the same content.
         """
         listing = self.open(segment)
-        newest = listing.checkpoints[0] if listing.checkpoints else None
-        if newest is None or (manifest := self._read_if_intact(newest)) is None:
+        if not listing.checkpoints:
+            return listing.next, None
+        newest = listing.checkpoints[0]
+        manifest = self._read_if_intact(newest)
+        if manifest is None:
             return listing.next, None
         if newest.segment == segment and manifest.owner != owner:
             raise self._fenced()  # two writers have started this segment at the same moment
@@ -397,10 +410,11 @@ class CheckpointLog:
             content = self.directory.read(key, MAX_MANIFEST_BYTES) or b""
             digest = blake3(content).digest()
             with contextlib.suppress(BadCheckpoint):
-                summary = self._summaries.get(digest) or Summary.of(
-                    decode_manifest(content, f"{self.location}/{key}")
-                )
-                found[position] = summaries[digest] = summary
+                summary = self._summaries.get(digest)
+                if summary is None:
+                    summary = Summary.of(decode_manifest(content, f"{self.location}/{key}"))
+                found[position] = summary
+                summaries[digest] = summary
         self._summaries = summaries
         return found
 
@@ -447,7 +461,10 @@ class CheckpointLog:
         highest = numbers[max(numbers)] if numbers else None
 
         def is_garbage(key: str) -> bool:
-            if key in needed or (position := _own_position(key)) is None:
+            if key in needed:
+                return False
+            position = _own_position(key)
+            if position is None:
                 return False
             if position >= listing.next:
                 return False

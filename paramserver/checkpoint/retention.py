@@ -71,8 +71,10 @@ def retained(checkpoints: Sequence[Summary], keep: Retention) -> list[Summary]:
     also has the `independent` checkpoint, if any, so that one damaged file cannot ruin them all.
     """
     kept = [*checkpoints[: keep.checkpoints]]
-    if keep.checkpoints > 1 and (spare := independent(checkpoints)) is not None:
-        kept.append(spare)
+    if keep.checkpoints > 1:
+        spare = independent(checkpoints)
+        if spare is not None:
+            kept.append(spare)
     versions = [one.version for one in checkpoints if one.version is not None]
     numbers = {one.number for one in versions[: keep.versions] + _by_age(versions, keep.days)}
     return kept + [one for one in checkpoints if one.version and one.version.number in numbers]

@@ -39,7 +39,8 @@ def _encode_header(
     header: dict[str, object] = {METADATA: dict(metadata)} if metadata else {}
     end = 0
     for name, size in sizes.items():
-        header[name] = {**tensors[name]._asdict(), "data_offsets": (end, end := end + size)}
+        header[name] = {**tensors[name]._asdict(), "data_offsets": (end, end + size)}
+        end += size
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-(8 + len(text)) % HEADER_ALIGNMENT)
     return len(text).to_bytes(8, "little") + text

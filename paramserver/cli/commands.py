@@ -224,7 +224,8 @@ def _expand_option_groups(function: Callable[..., None]) -> Callable[..., None]:
     parameters: list[inspect.Parameter] = []
     groups = {}
     for parameter in inspect.signature(function, eval_str=True).parameters.values():
-        if isinstance(kind := parameter.annotation, type) and dataclasses.is_dataclass(kind):
+        kind = parameter.annotation
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
             groups[parameter.name] = kind
             parameters += inspect.signature(kind, eval_str=True).parameters.values()
         else:

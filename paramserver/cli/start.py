@@ -63,7 +63,8 @@ def start(
             "hosts it) or --zookeeper HOST:PORT (cluster.zookeeper.address)"
         )
     invitation = None
-    if join is None and (path := cluster.secret_file) and path == default_secret_file(cluster.name):
+    path = cluster.secret_file
+    if join is None and path and path == default_secret_file(cluster.name):
         invitation = Invitation(cluster, path, embedded=embedded)
     with invitation or contextlib.nullcontext():
         secret = read_secret(without_zookeeper(config) if embedded else config, join)

@@ -55,7 +55,8 @@ async def request_checkpoint(
     ticket = None
     retry = None
     failures = 0
-    router.poller.start(operation := object())
+    operation = object()
+    router.poller.start(operation)
     try:
         while not is_done():
             entry = router.entry

@@ -451,7 +451,8 @@ async def connect(
             raise UserError(
                 f"invalid address {peer!r:.80}: write host:port, such as 127.0.0.1:7000"
             )
-    if not isinstance(timeout := to_scalar(timeout), int | float) or not 0 < timeout <= MAX_TIMEOUT:
+    timeout = to_scalar(timeout)
+    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT:
         raise UserError(
             f"timeout must be a positive number of seconds up to {MAX_TIMEOUT:,}, not {timeout!r:.50}"
         )

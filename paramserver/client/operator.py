@@ -126,7 +126,8 @@ class Operator(Client):
                     f"the driver of run {run} is not responding, so it cannot write a checkpoint: "
                     "check the process that started the run"
                 )
-            if (now := loop.time()) - reported >= PROGRESS_INTERVAL:
+            now = loop.time()
+            if now - reported >= PROGRESS_INTERVAL:
                 reported = now
                 report(
                     f"waiting for the checkpoint: {now - start:.0f} s so far; run {run} is in phase "

@@ -168,7 +168,8 @@ class RowSource:
         """Convert the rows from number ``first`` on, or raise ValueError for an invalid row."""
 
         def refuse(invalid: npt.ArrayLike, problem: str) -> None:
-            if len(rows := np.flatnonzero(np.asarray(invalid))):
+            rows = np.flatnonzero(np.asarray(invalid))
+            if len(rows):
                 raise ValueError(f"row {first + rows[0]}, counted from 0, has {problem}")
 
         ids = batch[self.id_column]
@@ -176,7 +177,8 @@ class RowSource:
         refuse(ids.is_null(), f"a null in column {self.id_column!r}")
         refuse(lists.is_null(), f"a null in column {self.weights_column!r}")
         lengths = np.asarray(lists.value_lengths())
-        if (wrong := lengths != self.dim).any():
+        wrong = lengths != self.dim
+        if wrong.any():
             refuse(wrong, f"{lengths[wrong][0]} weights, but the table's dim is {self.dim}")
         with np.errstate(over="ignore", invalid="ignore"):  # pyarrow converts a null to NaN
             weights = np.asarray(lists.flatten()).astype(np.float32, copy=False)

@@ -216,9 +216,9 @@ class Router:
             )
         if entry and entry.storage and entry.storage.folder == self._stored.folder:
             moment = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(entry.storage.checkpointed))
-            checkpoint = (
-                f"its checkpoint of {moment}" if entry.storage.restoring else "a checkpoint"
-            )
+            checkpoint = "a checkpoint"
+            if entry.storage.restoring:
+                checkpoint = f"its checkpoint of {moment}"
             raise RolledBack(
                 f"table {self.table!r} was rolled back to {checkpoint}, because the cluster "
                 "restarted or lost all replicas of a slice: open it again"
@@ -235,7 +235,8 @@ class Router:
         entry = self.entry
         some = sorted(slices) if slices is not None and len(slices) < entry.slices else None
         key = (arrays,) if some is None else (arrays, len(some), *some)
-        if (groups := self._groups.get(key)) is None:
+        groups = self._groups.get(key)
+        if groups is None:
             indices = range(entry.slices) if some is None else some
             groups = group_slices(entry, self.source.view.map.members, indices, arrays)
             if some is None or (len(groups) == 1 and len(self._groups) < 4 * entry.slices):
@@ -249,9 +250,9 @@ class Router:
             NotReady: No such cluster map arrived within the timeout.
             UnknownTable: The table was dropped.
         """
-        if self.entry.chain_version < chain_version and not await self.source.wait_for_newer(
-            chain_version - 1, self.timeout
-        ):
+        if self.entry.chain_version >= chain_version:
+            return
+        if not await self.source.wait_for_newer(chain_version - 1, self.timeout):
             raise NotReady(
                 f"the cluster map with the new primaries of table {self.table!r} has not arrived yet"
             )
@@ -269,12 +270,9 @@ class Router:
 
         def check() -> None:
             entry = view.map.tables.get(self.table)
-            if (
-                entry
-                and entry.attempt == self.attempt
-                and scope.when() is None
-                and is_outdated(entry)
-            ):
+            if entry is None or entry.attempt != self.attempt:
+                return
+            if scope.when() is None and is_outdated(entry):
                 scope.reschedule(asyncio.get_running_loop().time())
 
         unsubscribe = view.changes.subscribe(check)

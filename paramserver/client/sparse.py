@@ -51,7 +51,8 @@ def sparse_table_spec(
         UserError: A value is invalid; the message names the argument.
     """
     rows = {key: value for key, value in rows.items() if value is not None}
-    if isinstance(optimizer := rows.get("optimizer"), Optimizer):
+    optimizer = rows.get("optimizer")
+    if isinstance(optimizer, Optimizer):
         raise UserError(
             f"table {name!r}: a sparse table takes a {SparseOptimizer.__name__}, not an Optimizer"
         )

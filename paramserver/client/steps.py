@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from paramserver.base import LONG_POLL_FRACTION, Floats, PeerId, Span, gather_or_cancel
 from paramserver.client.results import PulledTable, PushResult
-from paramserver.client.routing import GroupCall, Router
+from paramserver.client.routing import GroupCall, Router, SliceGroup
 from paramserver.client.rows import RowPayload
 from paramserver.cluster import Member, TableEntry
 from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
@@ -187,7 +187,8 @@ class StepPush:
             bound=float(bound) if 0 <= bound < BOUND else None,
         )
         self._wait = LONG_POLL_FRACTION * router.timeout
-        self._clips = self._measure = entry.spec.optimizer.clip_norm is not None
+        self._clips = entry.spec.optimizer.clip_norm is not None
+        self._measure = self._clips
         self._norm: float | None = None  # of the step's gradient, once all squares have arrived
         self._bounded = False
         self._open: set[int] = set()
@@ -214,7 +215,8 @@ class StepPush:
             try:
                 if len(self._squares) == 1:  # after its only reply, the push waits for nobody
                     return await sending
-                if outcome := await self._router.unless(self._is_outdated, sending):
+                outcome = await self._router.unless(self._is_outdated, sending)
+                if outcome:
                     return outcome
             except _ReplyOutdated:
                 pass
@@ -258,7 +260,7 @@ class StepPush:
         router = self._router
         remote = self._remote
         if remote is None:
-            arrays = len(self._values) or 1
+            arrays = max(len(self._values), 1)
             return router.send_to_all(self._send_group, slices=self._open, arrays=arrays)
         window = asyncio.Semaphore(MAX_OPEN_SLICES)
         staging = [task for task in remote.overlapped.staged.values() if not task.done()]
@@ -291,7 +293,7 @@ class StepPush:
             route = None
             if most > 1 and index not in remote.overlapped.staged:
                 route = (entry.chains[index][0], self._near_backup(index, remote))
-            continues = route and route == last_route and batches[-1][-1] == index - 1
+            continues = route is not None and route == last_route and batches[-1][-1] == index - 1
             if not continues or len(batches[-1]) == most:
                 batches.append([])
             batches[-1].append(index)
@@ -336,19 +338,25 @@ class StepPush:
         self._held = held
         if reply.committed <= self._step:
             self._provisional.update(group.refs)
-            if (newest := self._router.entry) is not group.entry and self._is_outdated(newest):
+            newest = self._router.entry
+            if newest is not group.entry and self._is_outdated(newest):
                 raise _ReplyOutdated  # the new map has overtaken the reply
         for index, square in zip(group.indices, reply.squares, strict=False):
             self._squares[index] = square
         if reply.closed:
-            self._open.difference_update(group.indices)
-            self._committed.append(reply.committed)
-            if self._into is not None and reply.versions:
-                self._into.record_versions(group.indices, reply.versions)
-                if remote is not None:
-                    for index, version in zip(group.indices, reply.versions, strict=True):
-                        is_next = version.step == self._step + 1
-                        remote.overlapped.on_weights(index if is_next else None)
+            self._record_closed(group, reply)
+
+    def _record_closed(self, group: SliceGroup, reply: PushSumsReply) -> None:
+        """Record that a group's slices have closed the step, and announce the weights that arrived."""
+        self._open.difference_update(group.indices)
+        self._committed.append(reply.committed)
+        if self._into is None or not reply.versions:
+            return
+        self._into.record_versions(group.indices, reply.versions)
+        if self._remote is not None:
+            for index, version in zip(group.indices, reply.versions, strict=True):
+                is_next = version.step == self._step + 1
+                self._remote.overlapped.on_weights(index if is_next else None)
 
     async def _request(
         self, call: GroupCall, into: PulledTable | None, staged: int = 0, handed: int = 0
@@ -382,7 +390,8 @@ class StepPush:
             reply = await call.request(message, body, into=views, timeout=timeout)
         except (ParamserverError, asyncio.CancelledError):
             # Even `Moved` may come from a primary that has applied the step and sent it to its backup.
-            self._unanswered.update(call.group.indices if subtrees else ())
+            if subtrees:
+                self._unanswered.update(call.group.indices)
             raise
         if subtrees:
             self._delivered.update(refs)
@@ -405,7 +414,7 @@ class StepPush:
         count = max(MAX_SUMS_BYTES // max(size, 1), 1)
         return [
             (subtrees[at : at + count], [*chain(dense[at : at + count], *rows[at : at + count])])
-            for at in range(0, len(dense) or 1, count)
+            for at in range(0, max(len(dense), 1), count)
         ]
 
     async def _request_remotely(self, call: GroupCall, remote: Remote) -> PushSumsReply:
@@ -419,9 +428,14 @@ class StepPush:
         members = self._router.source.view.map.members
         backups = [members[member] for member in self._router.entry.chains[ref.slice][1:]]
         near = self._near_backup(ref.slice, remote)
-        backup = near if self._into is not None and ref not in self._unhelpful else None
-        into = None if backup is not None or (self._encoded and not is_near) else self._into
-        staged = handed = 0
+        backup = None
+        into = self._into
+        if into is not None and ref not in self._unhelpful:
+            backup = near
+        if backup is not None or (self._encoded and not is_near):
+            into = None  # the primary is not asked for the weights
+        staged = 0
+        handed = 0
         if ref not in self._delivered and ref.slice in remote.overlapped.staged:
             staged = await remote.overlapped.staged.pop(ref.slice)
         elif ref not in self._delivered and self._encoded and near and near is backups[0]:
@@ -435,7 +449,8 @@ class StepPush:
             reply = await self._request(call, into)
         if backup is None or not reply.closed:
             return reply
-        if versions := await self._pull_backup(call, backup):
+        versions = await self._pull_backup(call, backup)
+        if versions:
             return replace(reply, versions=versions)
         if reply.committed > self._step:
             self._unhelpful.add(ref)

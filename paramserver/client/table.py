@@ -175,7 +175,8 @@ class TableClient:
             self._step, weights = await self.pull_version()
             return weights
         buffer = PulledTable(spec)
-        step = check_integer(step) if step is not None else None
+        if step is not None:
+            step = check_integer(step)
         await read_one_step(self.router, partial(self._read, buffer), step)
         self._pulled = buffer.versions.tolist()
         self._step = int(buffer.steps.min())
@@ -354,7 +355,8 @@ class TableClient:
             UnknownTable: The table was dropped.
         """
         self._require_versioned()
-        if (version := await self._read_version(0, self.router.timeout)) is None:
+        version = await self._read_version(0, self.router.timeout)
+        if version is None:
             raise DeadlineExceeded(
                 f"after {self.router.timeout:g} s table {self.name!r} has no weights yet: if its "
                 "creator has exited, create it with exist_ok=True"
@@ -495,7 +497,8 @@ class TableClient:
             raise
         finally:
             window.close(push.sequence)
-        if refusals := push.refusals:
+        refusals = push.refusals
+        if refusals:
             raise ShardFull(refusals[min(refusals)], slices=sorted(refusals))
         return push.result
 

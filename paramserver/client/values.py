@@ -296,7 +296,8 @@ def check_integer(number: Any, what: str = "step, microbatch and examples") -> i
         UserError: The number is not an integer, is negative, or is too large to be sent.
     """
     with contextlib.suppress(TypeError):
-        if 0 <= (integer := operator.index(number)) <= MAX_COUNT:
+        integer = operator.index(number)
+        if 0 <= integer <= MAX_COUNT:
             return integer
     raise UserError(f"{what} must be integers from 0 to 2**53, not {number!r:.50}")
 

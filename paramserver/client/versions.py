@@ -135,7 +135,11 @@ async def _hold(router: Router, search: StepSearch, reader: str, seconds: float)
         return (await call.request(message)).steps
 
     deadline = Deadline(seconds)
-    while not search.on_held(held := [*chain(*await router.send_to_all(send, arrays=0))]):
+    while True:
+        replies = await router.send_to_all(send, arrays=0)
+        held = [*chain(*replies)]
+        if search.on_held(held):
+            return
         if deadline.remaining <= 0:
             raise DeadlineExceeded(
                 f"after {seconds:.0f} s the slices of table {router.table!r} have no step in common, "

@@ -124,10 +124,10 @@ class Replica(Generic[C]):
         self._log: deque[C] = deque()  # recent changes that the successor may lack
         self._match_index: int | None = None  # successor's last index; None: needs a snapshot
         self._needs_acks = False  # True if commits wait for the successor
-        self._join_lag = (
-            math.inf
-        )  # the changes that a joining successor lacked after its last batch
-        self._sent_seq = self._requested_seq = self._acked_seq = 0  # batch sequence numbers
+        self._join_lag = math.inf  # changes that a joining successor lacked after its last batch
+        self._sent_seq = 0  # sequence number of the last batch sent
+        self._requested_seq = 0  # of the batch whose acknowledgment `request_ack` has asked for
+        self._acked_seq = 0  # of the last batch acknowledged
         self._in_flight: tuple[Batch[C], float] | None = None
         self._lease_start = -math.inf
         self._set_position(position)
@@ -149,7 +149,8 @@ class Replica(Generic[C]):
             return
         if position.role is ReplicaRole.JOINING:
             self.has_state = False
-            self.last_index = self.commit_index = 0
+            self.last_index = 0
+            self.commit_index = 0
             self._log.clear()
         elif not self.has_state:
             raise Rejected(f"{self!r} has no snapshot and cannot become a {position.role.value}")
@@ -242,7 +243,8 @@ class Replica(Generic[C]):
             self._diverged = False
             self._set_position(self.position)
         self.has_state = True
-        self._match_index = self._in_flight = None
+        self._match_index = None
+        self._in_flight = None
         self._truncate_log(0)
         self._extend(last_index, ())
 
@@ -351,9 +353,8 @@ class Replica(Generic[C]):
         The leader waits for this replica to report that the successor has caught up.
         """
         position = self.position
-        return position.successor_joining or (
-            position.handoff and position.role is ReplicaRole.PRIMARY
-        )
+        is_new_primary = position.handoff and position.role is ReplicaRole.PRIMARY
+        return position.successor_joining or is_new_primary
 
     @property
     def successor_caught_up(self) -> bool:

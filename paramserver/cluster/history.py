@@ -112,12 +112,14 @@ def _unseen(cluster_map: ClusterMap, other: ClusterMap) -> list[str]:
 
     The table of a run does not count if ``other`` has a later attempt, which has replaced it.
     """
-    return [
-        name
-        for name in cluster_map.tables
-        if not other.has_seen(last_change(cluster_map, name))
-        if (run := cluster_map.run_of(name)) is None or other.last_attempt(run.name) <= run.attempt
-    ]
+    names = []
+    for name in cluster_map.tables:
+        if other.has_seen(last_change(cluster_map, name)):
+            continue
+        run = cluster_map.run_of(name)
+        if run is None or other.last_attempt(run.name) <= run.attempt:
+            names.append(name)
+    return names
 
 
 def _held_tables(cluster_map: ClusterMap, me: PeerId) -> list[str]:
@@ -185,7 +187,8 @@ def refusal(
             f"it belongs to cluster {held.cluster_id}, and its coordinator to cluster "
             f"{stored.cluster_id}; it returns to its own once its coordinator's address leads there"
         )
-    elif has_unseen and (tables := conflicts(held, stored)):
+    elif has_unseen and conflicts(held, stored):
+        tables = conflicts(held, stored)
         reason = (
             f"it and the cluster have diverged copies of table {_listed(tables)}; it rejoins with its "
             "copy if you drop the cluster's, so pull that first if you need it"

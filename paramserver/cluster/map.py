@@ -95,15 +95,7 @@ class ClusterMap(FrozenModel):
         if len(set(self.members)) < len(self.members):
             raise ValueError("a member is listed twice")
         for name, entry in self.tables.items():
-            slices = entry.spec.slices
-            if entry.slices != slices:
-                raise ValueError(
-                    f"table {name!r:.100} has {slices} slices, but its blocks cover {entry.slices}"
-                )
-            for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
-                self._check_chain(chain, joining, f"table {name!r:.100}")
-            if not all(map(_is_valid_move, entry.blocks)):
-                raise ValueError(f"table {name!r:.100} has a move that does not match its chain")
+            self._check_table(entry, f"table {name!r:.100}")
         owned = [table for run in self.runs.values() for table in run.tables]
         if len(set(owned)) < len(owned):
             raise ValueError("runs list a table twice")
@@ -116,6 +108,15 @@ class ClusterMap(FrozenModel):
             ):
                 raise ValueError(f"run {name!r:.100} has no table with a matching attempt")
         return self
+
+    def _check_table(self, entry: TableEntry, owner: str) -> None:
+        slices = entry.spec.slices
+        if entry.slices != slices:
+            raise ValueError(f"{owner} has {slices} slices, but its blocks cover {entry.slices}")
+        for chain, joining in {(block.chain, block.joining) for block in entry.blocks}:
+            self._check_chain(chain, joining, owner)
+        if not all(map(_is_valid_move, entry.blocks)):
+            raise ValueError(f"{owner} has a move that does not match its chain")
 
     def _check_placement(self, run: RunEntry, owner: str) -> None:
         if run.script is None:
@@ -150,9 +151,9 @@ class ClusterMap(FrozenModel):
         That is the case if it is that map or descends from it.
         """
         timeline, revision = version
-        return revision <= (
-            self.revision if timeline == self.timeline else self.history.get(timeline, 0)
-        )
+        if timeline == self.timeline:
+            return revision <= self.revision
+        return revision <= self.history.get(timeline, 0)
 
     @property
     def default_run(self) -> RunEntry | None:
@@ -173,7 +174,9 @@ class ClusterMap(FrozenModel):
         alone, and a peer may skip revisions of the map. If it skipped the revision without the old run,
         it would serve that run's weights and progress as those of the new run.
         """
-        return self.runs[name].attempt if name in self.runs else dict(self.ended).get(name, -1)
+        if name in self.runs:
+            return self.runs[name].attempt
+        return dict(self.ended).get(name, -1)
 
     def queued(self, name: str) -> QueuedRun | None:
         """Return a run's entry in the queue, or None if it has none."""
@@ -193,7 +196,9 @@ class ClusterMap(FrozenModel):
         has recreated the table.
         """
         entry = self.tables.get(spec.table_name)
-        return spec.table == (entry.spec if entry is not None else None)
+        if entry is None:
+            return spec.table is None
+        return spec.table == entry.spec
 
     def run_of(self, table: str) -> RunEntry | None:
         """Return the run that a table belongs to, or None for a client's table."""
@@ -224,8 +229,9 @@ class ClusterMap(FrozenModel):
         entry = self.runs.get(run)
         if entry is None or entry.script is None:
             return []
-        shards = [self.members[index] for index in entry.script.reducers]
-        return shards or [*self.scheduler_chain(run).members]
+        if not entry.script.reducers:
+            return [*self.scheduler_chain(run).members]  # the driver
+        return [self.members[index] for index in entry.script.reducers]
 
     @property
     def reducing_shards(self) -> list[Member]:
@@ -376,7 +382,8 @@ class ClusterMap(FrozenModel):
         """Return the next revision of the map, from which an active run and its tables are removed."""
         runs = {name: entry for name, entry in self.runs.items() if name != run}
         tables = {name: e for name, e in self.tables.items() if name not in self.runs[run].tables}
-        ended = *(one for one in self.ended if one[0] != run), (run, self.runs[run].attempt)
+        others = [(name, attempt) for name, attempt in self.ended if name != run]
+        ended = (*others, (run, self.runs[run].attempt))
         return self.revised(tables=tables, runs=runs, ended=ended[-MAX_ENDED_RUNS:])
 
     @property
@@ -411,8 +418,17 @@ class ClusterMap(FrozenModel):
     def _chain(self, block: Block, replicas: int, owner: ChainOwner) -> Chain:
         joining = self.members[block.joining] if block.joining is not None else None
         members = tuple(self.members[i] for i in block.chain)
-        move = tuple(self.members[i] for i in block.target), block.handoff
-        return Chain(members, joining, block.chain_version, block.slices, replicas, owner, *move)
+        target = tuple(self.members[i] for i in block.target)
+        return Chain(
+            members,
+            joining,
+            block.chain_version,
+            block.slices,
+            replicas,
+            owner,
+            target,
+            block.handoff,
+        )
 
     def with_chains(self, change: Callable[[Chain], Chain]) -> ClusterMap:
         """Return the next revision of the map, with the function ``change`` applied to every chain.
@@ -500,10 +516,11 @@ def _is_valid_move(block: Block) -> bool:
     """
     if block.handoff and len(block.chain) < 2:
         return False
-    return not block.target or (
-        (block.handoff or block.joining is not None)
-        and len({*block.target} & {*block.chain, block.joining}) == len(block.target)
-    )
+    if not block.target:
+        return True
+    is_moving = block.handoff or block.joining is not None
+    replicas = {*block.chain, block.joining}
+    return is_moving and len(replicas.intersection(block.target)) == len(block.target)
 
 
 def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:

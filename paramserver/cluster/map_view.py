@@ -253,7 +253,10 @@ class RemoteMap:
         """Like `wait_for_newer`, but wait for a map that meets ``condition``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        while not condition(self._view.map) and (remaining := deadline - loop.time()) > 0:
+        while not condition(self._view.map):
+            remaining = deadline - loop.time()
+            if remaining <= 0:
+                break
             self.start_refresh()
             task = self._poll_task
             assert task is not None

@@ -150,8 +150,10 @@ async def _watch(peer: Peer, child: Child, name: str) -> str | None:
         await asyncio.sleep(POLL_INTERVAL)
         if name in coordinator.members.current:
             left = patience
-        elif coordinator.state == "connected" and (left := left - POLL_INTERVAL) < 0:
-            return "it stopped responding"
+        elif coordinator.state == "connected":
+            left -= POLL_INTERVAL
+            if left < 0:
+                return "it stopped responding"
     return _describe_exit(child, code, name)
 
 
@@ -159,6 +161,7 @@ def _describe_exit(child: Child, code: int, name: str) -> str | None:
     if code < 0:
         return f"it was killed by signal {-code}"
     output = child.tail().strip()
-    if code and (start := output.rfind(TRACEBACK)) >= 0:  # the driver could not store it any more
+    start = output.rfind(TRACEBACK)
+    if code and start >= 0:  # the driver could not store it any more
         log.warning("%s crashed: %s", name, output[start:])
     return (output.rpartition("\n")[2].strip() or f"exit code {code}") if code else None

@@ -128,19 +128,23 @@ class Applier:
             A future that resolves when the result is published, or raises the work's error.
         """
         queued = _QueuedWork(work, release, asyncio.get_running_loop().create_future())
+        position, is_next = self._queue_position(work)
+        self._queue.insert(position, queued)
+        if is_next and self._run_inline(queued):
+            return queued.done
+        self._wake.set()
+        return queued.done
+
+    def _queue_position(self, work: Work) -> tuple[int, bool]:
+        """Return where new work belongs in the queue, and whether it is then its table's first."""
         position = len(self._queue)
-        is_next = True
         for index in reversed(range(position)):
             earlier = self._queue[index]
             if earlier.work.table is work.table:
                 if earlier.job is not None or not work.may_overtake(earlier.work):
-                    is_next = False
-                    break
+                    return position, False
                 position = index
-        self._queue.insert(position, queued)
-        if not (is_next and self._run_inline(queued)):
-            self._wake.set()
-        return queued.done
+        return position, True
 
     @property
     def is_idle(self) -> bool:
@@ -189,7 +193,8 @@ class Applier:
         ``replay`` is called on the applier's thread, between two jobs, with the table's optimizers and
         the runner of codecs.
         """
-        return await self.run_codec(partial(self._on_device, replay, await self._prepare(table)))
+        runners = await self._prepare(table)
+        return await self.run_codec(partial(self._on_device, replay, runners))
 
     async def decode_push(self, table: ShardTable, decode: Callable[[CodecRunner], T]) -> T:
         """Decode a push on the applier's thread, after the table's earlier work has finished.
@@ -200,7 +205,8 @@ class Applier:
         push waits for that work.
         """
         async with self._decoding.setdefault(table, asyncio.Lock()):
-            if earlier := [queued.done for queued in self._queue if queued.work.table is table]:
+            earlier = [queued.done for queued in self._queue if queued.work.table is table]
+            if earlier:
                 await asyncio.wait(earlier)
             return await self.run_codec(decode)
 
@@ -283,7 +289,9 @@ class Applier:
         try:
             if table.stopped is not None:
                 raise table.stopped.copy()
-            job = queued.job = queued.job or queued.work.prepare()
+            if queued.job is None:
+                queued.job = queued.work.prepare()
+            job = queued.job
             if job.cost > MAX_INLINE_COST:
                 return False
             for optimizer in table.optimizers:
@@ -335,8 +343,9 @@ class Applier:
         assert self._device is not None
         try:
             runner = OptimizerRunner(self._device, optimizer)
-            equal = runner.reference_matches_kernel
-            return runner, OptimizerRunner(self._numpy, optimizer) if equal else None
+            if not runner.reference_matches_kernel:
+                return runner, None
+            return runner, OptimizerRunner(self._numpy, optimizer)
         except MemoryError as error:
             raise HostOutOfMemory(
                 f"out of memory while preparing optimizer {optimizer.name}"

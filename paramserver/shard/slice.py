@@ -39,7 +39,7 @@ DEMOTED = -1
 No request may have this version, so the slice is not served.
 """
 _FOREVER = object()
-"""Stands for a reader of the optimizer state that never lets go of it."""
+"""A placeholder for a view of the optimizer state that is never released; see `disown_state`."""
 
 
 class Weights(NamedTuple):
@@ -124,7 +124,8 @@ class SliceState:
     """
 
     def __init__(self) -> None:
-        self.n = self.step = 0
+        self.n = 0
+        self.step = 0
         self.current: Weights | None = None
         self.previous: list[Weights] = []
         self.state: tuple[Floats, ...] = ()

@@ -222,9 +222,9 @@ class ShardTable:
 
     def trainable_size(self, slice_: Slice) -> int:
         """Return the number of trainable weights in a slice; they precede non-trainable state."""
-        return min(
-            max(self.spec.size - self.spec.state - self.bounds[slice_.index], 0), slice_.size
-        )
+        trainable = self.spec.size - self.spec.state
+        remaining = max(trainable - self.bounds[slice_.index], 0)
+        return min(remaining, slice_.size)
 
     def trainable_ranges(self, slice_: Slice) -> list[tuple[int, int]]:
         """Return the ``(start, stop)`` ranges within a slice that its next update optimizes."""

@@ -78,8 +78,10 @@ class OptimizerState:
         for store, (name, old) in enumerate(spec.sparse_tables):
             if (new := tables.get(name)) is None:
                 continue
-            if name in optimizers and (columns := old.optimizer.state_columns(old.dim)):
-                parts[f"{name}/state"] = _Columns(checkpoint, store, old.dim, columns)
+            if name in optimizers:
+                columns = old.optimizer.state_columns(old.dim)
+                if columns:
+                    parts[f"{name}/state"] = _Columns(checkpoint, store, old.dim, columns)
             if old.expire_after is not None and new.expire_after is not None:
                 parts[f"{name}/stamps"] = _Columns(checkpoint, store, old.width - 1, 1, updates)
             if old.admit_after > 1 and new.admit_after > 1:
@@ -88,7 +90,8 @@ class OptimizerState:
                     checkpoint, counters, 0, COUNTER_WIDTH, updates
                 )
         with tempfile.TemporaryDirectory() as directory:
-            write_rows(path := Path(directory) / "state.safetensors", parts)
+            path = Path(directory) / "state.safetensors"
+            write_rows(path, parts)
             if dense:
                 _add_dense_state(path, checkpoint)
                 steps[""] = spec.optimizer.initial_step + updates
@@ -130,10 +133,8 @@ class OptimizerState:
             known = state.contains(ids)
             rows = RowBlock(block.keys[known], block.values[known])
             records[known] = warm_records(spec, rows, state.lookup(ids[known]))
-        if (
-            spec.expire_after is not None
-            and (stamps := self.rows.get(f"{name}/stamps")) is not None
-        ):
+        stamps = self.rows.get(f"{name}/stamps")
+        if spec.expire_after is not None and stamps is not None:
             age = np.where(stamps.contains(ids), ages(stamps.lookup(ids), 0), spec.expire_after)
             stamp(records, -age)
         return records

@@ -173,7 +173,8 @@ class RunLog:
         stamp = {"number": number, "time": time.time(), "restored_from": old.version.number}
         record = old.version.model_copy(update=stamp)
         changes = {"folder": folder, "owner": self.owner, "version": record}
-        self.commit(position, copy := manifest.flattened().model_copy(update=changes))
+        copy = manifest.flattened().model_copy(update=changes)
+        self.commit(position, copy)
         positions = self.positions()
         for undone in positions:
             if old.position < undone < position:

@@ -243,20 +243,24 @@ def refuse_remains(run: Path, *, foreign: bool = False) -> None:
         StorageFailed: Its checkpoints cannot be listed, such as behind a link to a missing mount.
     """
     if not has_log(run):
-        if os.path.lexists(path := run / CHECKPOINTS_DIR):
+        path = run / CHECKPOINTS_DIR
+        if os.path.lexists(path):
             raise StorageFailed(f"{path} is not a folder: is the target of its link mounted?")
         return
-    where = (checkpoints := open_log(run)).location
+    checkpoints = open_log(run)
+    where = checkpoints.location
     if orphans := checkpoints.orphans():
         raise BadCheckpoint(
             f"{where} has {_some(orphans)}, but {where}/log does not list them: put back a copy of "
             "that folder, or choose another --output"
         )
-    if foreign and (files := checkpoints.foreign_files()):
-        raise BadCheckpoint(
-            f"{where} has {_some(files)}, which may be checkpoints in another format: use the version "
-            "that wrote them, move them away, or choose another --output"
-        )
+    if foreign:
+        files = checkpoints.foreign_files()
+        if files:
+            raise BadCheckpoint(
+                f"{where} has {_some(files)}, which may be checkpoints in another format: use the "
+                "version that wrote them, move them away, or choose another --output"
+            )
 
 
 def _some(names: Sequence[str]) -> str:
@@ -286,17 +290,23 @@ def load_latest(location: Path) -> Checkpoint:
     if not isinstance(location, ObjectUrl) and not location.is_dir():
         raise BadCheckpoint(f"{location}: no such directory")
     checkpoints = open_log(run)
-    positions = (listing := checkpoints.listing()).lineage
-    if is_named := bool(_FOLDER.fullmatch(location.name)):
+    listing = checkpoints.listing()
+    positions = listing.lineage
+    is_named = bool(_FOLDER.fullmatch(location.name))
+    if is_named:
         positions = [one for one in listing.checkpoints if one == parse_position(location.name)[0]]
     checkpoint = newest_valid(checkpoints, positions)
     if checkpoint is None:
         refuse_remains(run)
-    elif not is_named and (orphans := checkpoints.orphans()):
-        log.warning(
-            "%s/log has lost the manifests of %s: falling back to the checkpoint of step %d",
-            *(checkpoints.location, _some(orphans), checkpoint.step),
-        )
+    elif not is_named:
+        orphans = checkpoints.orphans()
+        if orphans:
+            log.warning(
+                "%s/log has lost the manifests of %s: falling back to the checkpoint of step %d",
+                checkpoints.location,
+                _some(orphans),
+                checkpoint.step,
+            )
     # A writer that failed leaves a folder with the same position as the next checkpoint.
     if checkpoint is None or (is_named and checkpoint.manifest.folder != location.name):
         raise BadCheckpoint(
@@ -360,7 +370,8 @@ def _unusable(
     for position in reversed(listing.lineage):
         if position < min(damage) and position not in listing.damaged:
             with contextlib.suppress(BadCheckpoint):
-                _raise_if_shared(manifest := checkpoints.read(position), damage)
+                manifest = checkpoints.read(position)
+                _raise_if_shared(manifest, damage)
                 advice = f"or pass the older checkpoint {checkpoints.location}/{manifest.folder}"
     return BadCheckpoint(f"{_describe(damage)}: put back a copy, {advice}")
 

@@ -112,8 +112,10 @@ class RunSnapshots:
             while True:
                 last_round = overdue()
                 versions = await primaries.pin(name, target=target, export=export)
-                if step is not None and (highest := max(versions)[0]) > step:
-                    raise Rejected(f"a slice is at step {highest}, past {step}")
+                if step is not None:
+                    highest = max(versions)[0]
+                    if highest > step:
+                        raise Rejected(f"a slice is at step {highest}, past {step}")
                 if min(versions)[0] >= target:
                     return Snapshot(primaries, name, target, versions)
                 if last_round:

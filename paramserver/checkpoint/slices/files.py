@@ -192,9 +192,11 @@ def decode_rows(content: bytes, stored: StoredSlice, file: SliceFile, width: int
     if found != expected or (tensors["keys"][1:] <= tensors["keys"][:-1]).any():
         raise BadCheckpoint("the stored rows of a slice do not match its table")
     records = tensors["records"]
-    if file.store < len(stored.expiry) and (expire_after := stored.expiry[file.store]):
-        expired = ages(records, stored.updates) >= expire_after
-        records = np.where(expired[:, np.newaxis], np.float32(np.nan), records)
+    if file.store < len(stored.expiry):
+        expire_after = stored.expiry[file.store]
+        if expire_after:
+            expired = ages(records, stored.updates) >= expire_after
+            records = np.where(expired[:, np.newaxis], np.float32(np.nan), records)
     return RowBlock(tensors["keys"], records)
 
 

@@ -118,7 +118,8 @@ class FileRelay:
     def _move(self, request: Request[RelayFile]) -> Response:
         message = request.message
         key = message.table, message.checkpoint, message.file.slice
-        if (waiting := self._waiting.get(key)) is None or waiting.file != message.file:
+        waiting = self._waiting.get(key)
+        if waiting is None or waiting.file != message.file:
             raise NotReady(f"the transfer of table {message.table!r} was canceled: retry")
         del self._waiting[key]
         content = bytes(request.body)
@@ -165,10 +166,12 @@ async def follow_transfer(
 
     try:
         async with asyncio.TaskGroup() as group:
-            while (status := await poll([*moving])).written is None:
+            status = await poll([*moving])
+            while status.written is None:
                 for file in status.pending:
                     moving[file] = None
                     group.create_task(move_one(file))
+                status = await poll([*moving])
     except BaseExceptionGroup as errors:
         raise root_cause(errors) from None
     return status.written

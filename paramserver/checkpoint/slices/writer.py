@@ -234,7 +234,8 @@ class SliceWriter:
 
         Any earlier checkpoint of the table that is still in progress is ended first.
         """
-        self._end(key := _Purpose(message.table, message.export))
+        key = _Purpose(message.table, message.export)
+        self._end(key)
         now = asyncio.get_running_loop().time()
         self._sessions[key] = _Session(message.checkpoint, work, log, now)
         await self.applier.submit(work)
@@ -296,10 +297,11 @@ class SliceWriter:
 
     def _find(self, name: str, checkpoint: str) -> _Purpose | None:
         """Return the key of the table's session that has this ID, if it is still in progress."""
-        keys = (
-            key for export in (False, True) if (key := _Purpose(name, export)) in self._sessions
-        )
-        return next((key for key in keys if self._sessions[key].checkpoint == checkpoint), None)
+        for export in (False, True):
+            key = _Purpose(name, export)
+            if key in self._sessions and self._sessions[key].checkpoint == checkpoint:
+                return key
+        return None
 
     def _session(self, name: str, checkpoint: str) -> _Session:
         """Return the state of a checkpoint in progress, and postpone its expiry.
@@ -429,9 +431,8 @@ class SliceWriter:
             replicas = {member.id for chain in chains for member in chain.all_members}
             primaries = {chain.members[0].id for chain in chains}
             # This shard may stay paused while other primaries resume, or never were paused.
-            if (saved := pause.saved) and not (
-                saved.leaving in replicas and primaries.issubset(saved.primaries)
-            ):
+            saved = pause.saved
+            if saved and not (saved.leaving in replicas and primaries.issubset(saved.primaries)):
                 pause.saved = None
             holds = is_current and (self.shutting_down or bool(pause.leaving & replicas))
             if (table := self.store.tables.get(name)) is not None:

@@ -91,7 +91,8 @@ class Directory(ABC):
         Raises:
             FileNotFoundError: ``source`` does not exist.
         """
-        self.write(key, content := source.read_bytes())
+        content = source.read_bytes()
+        self.write(key, content)
         on_progress(len(content))
 
     def link(self, key: str, new: str) -> None:

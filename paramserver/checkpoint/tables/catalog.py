@@ -46,15 +46,19 @@ def list_tables(storage: Directory, in_use: Collection[str]) -> tuple[list[Store
     for folder in sorted({key.split("/")[1] for key in storage.list(ROOT) if key.count("/") > 2}):
         if not re.fullmatch(FOLDER_PATTERN, folder):
             continue
-        listing = (log := table_log(storage, folder)).listing()
+        log = table_log(storage, folder)
+        listing = log.listing()
         if listing.dropped and folder not in in_use:
             log.drop(fence=False)
-        if not listing.dropped and not listing.checkpoints and (orphans := log.orphans()):
-            errors.append(
-                f"{log.location} has {orphans[-1]}, but {log.location}/log does not list it: put back "
-                "a copy of that folder, or move the table's folder out of the storage"
-            )
-        if listing.dropped or (newest := listing.newest) is None:
+        if not listing.dropped and not listing.checkpoints:
+            orphans = log.orphans()
+            if orphans:
+                errors.append(
+                    f"{log.location} has {orphans[-1]}, but {log.location}/log does not list it: "
+                    "put back a copy of that folder, or move the table's folder out of the storage"
+                )
+        newest = listing.newest
+        if listing.dropped or newest is None:
             continue
         try:
             manifest = log.read(newest)

@@ -228,7 +228,10 @@ class TableCheckpointer:
         """Send the times of new checkpoints to the leader, at most once per second, until cancelled."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            if not self._unreported or (leader := self.leader()) is None:
+            if not self._unreported:
+                continue
+            leader = self.leader()
+            if leader is None:
                 continue
             tables = self._unreported
             self._unreported = {}
@@ -341,8 +344,10 @@ class _Checkpoint:
         may_catch_up = highest > lowest if spec.consistency == "bsp" else highest == lowest + 1
         if self._leaving is not None and may_catch_up:
             versions = await pin(catch_up=highest)
-        if can_pin_previous(spec) and max(versions)[1] == (step := min(versions)[1]) + 1:
-            versions = await pin(open_step=step)
+        if can_pin_previous(spec):
+            step = min(versions)[1]
+            if max(versions)[1] == step + 1:
+                versions = await pin(open_step=step)
         return [updates for updates, _ in versions]
 
     async def _write(

@@ -67,16 +67,20 @@ def schedule_runs(view: LeaderView) -> ClusterMap:
         elif len(demands) >= MAX_ACTIVE_RUNS:
             reason = f"one of the {MAX_ACTIVE_RUNS} active runs to end"
             barrier = name
-        elif memory := _missing_memory(view, placed := _place(view, view.map, spec), spec):
-            reason = f"another run to free {memory}"
-            barrier = name
-        elif _keeps_minimums(wanted := {**demands, name: demand}, shares, new := allocate(wanted)):
-            return _with_shares(view, placed, wanted, new)
         else:
-            needed = describe_shortfall(
-                {"worker": (spec.min_workers, _spare(wanted, shares, name))}
-            )
-            reason = f"{needed or 'workers'}: other runs need the rest"
+            placed = _place(view, view.map, spec)
+            memory = _missing_memory(view, placed, spec)
+            if memory:
+                reason = f"another run to free {memory}"
+                barrier = name
+            else:
+                wanted = {**demands, name: demand}
+                new_shares = allocate(wanted)
+                if _keeps_minimums(wanted, shares, new_shares):
+                    return _with_shares(view, placed, wanted, new_shares)
+                available = _spare(wanted, shares, name)
+                needed = describe_shortfall({"worker": (spec.min_workers, available)})
+                reason = f"{needed or 'workers'}: other runs need the rest"
         reserved_by = dict.fromkeys(demand.candidates, name) | reserved_by
         queue.append(QueuedRun(name=name, waits_for=reason, behind_others=True))
     updated = _with_shares(view, view.map, demands, shares)
@@ -225,7 +229,8 @@ def place_table(
 
 def _is_paused(view: LeaderView, spec: RunSpec) -> bool:
     """Return True if an active run is paused because its driver, which saves its results, is gone."""
-    if spec.pause_timeout is None or (run := view.map.runs.get(spec.name)) is None:
+    run = view.map.runs.get(spec.name)
+    if spec.pause_timeout is None or run is None:
         return False
     return not is_registered(view, spec.driver) and (view.quiesced or run.paused)
 

@@ -58,8 +58,10 @@ def decide(view: LeaderView) -> Decision:
         if view.map.recovering:
             steps = [_end_recovery, _flag_lost_runs, place_reducers, schedule_runs]
         for step in steps:
-            if decision.map is None and (changed := step(view)) is not view.map:
-                decision.map = changed
+            if decision.map is None:
+                changed = step(view)
+                if changed is not view.map:
+                    decision.map = changed
     needed = {*view.runs, *view.invalid_runs, *view.runs_in_doubt}
     decision.expired_outcomes = sorted(view.outcomes - needed | view.stale_outcomes)
     for name, reason in view.invalid_runs.items():
@@ -194,7 +196,8 @@ def _flatten_spec(spec: TableSpec) -> dict[str, object]:
 def _end_run(view: LeaderView) -> Decision:
     """Return the decision to remove the first active run that is over, or an empty decision."""
     for run in view.map.runs.values():
-        if (decision := _check_run(view, run)).map is not None:
+        decision = _check_run(view, run)
+        if decision.map is not None:
             return decision
     return Decision()
 

@@ -80,11 +80,13 @@ def with_checkpoints(
 
     Each item of ``times`` has a table's name, its attempt, and the Unix time of its newest checkpoint.
     """
-    changed = {
-        name: entry.storage.model_copy(update={"checkpointed": time, "restoring": None})
-        for name, attempt, time in times
-        if (entry := cluster_map.tables.get(name)) and entry.storage and entry.attempt == attempt
-    }
+    changed = {}
+    for name, attempt, time in times:
+        entry = cluster_map.tables.get(name)
+        if entry and entry.storage and entry.attempt == attempt:
+            changed[name] = entry.storage.model_copy(
+                update={"checkpointed": time, "restoring": None}
+            )
     return _with_storage(cluster_map, changed).revised() if changed else cluster_map
 
 

@@ -38,7 +38,8 @@ class Mailbox:
                 events.append(event)
             else:
                 missed = event["missed"] if event["kind"] == "gap" else 1
-                if (last := events[-1])["kind"] == "gap":
+                last = events[-1]
+                if last["kind"] == "gap":
                     missed += last["missed"]
                     events.pop()
                 events.append(Gap(kind="gap", missed=missed))

@@ -207,7 +207,8 @@ class _Debouncer:
 
 def _format_outcome(run: RunDocument) -> str:
     after = f"after {pluralize(run['epochs'], 'epoch')}"
-    if (follow := run["follow"]) and follow["version"]:
+    follow = run["follow"]
+    if follow and follow["version"]:
         after = f"at version {follow['version']}"
     if run["status"] == "done":
         loss = f", loss {run['loss']:.4f}" if run["loss"] is not None else ""

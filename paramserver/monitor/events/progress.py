@@ -127,7 +127,8 @@ def is_training(run: RunDocument) -> bool:
 
 def format_activity(run: RunDocument) -> str | None:
     """Return what a run is doing before or after training; None while it trains or if it failed."""
-    if (follow := run["follow"]) and run["phase"] in ("wait", "evaluate"):
+    follow = run["follow"]
+    if follow and run["phase"] in ("wait", "evaluate"):
         activity = f"scoring {follow['file']}" if follow["file"] else "waiting for a new file"
         return (
             f"version {follow['version']}, {activity}" if follow["version"] else "saving the model"
@@ -153,7 +154,8 @@ def format_epoch(run: RunDocument) -> str:
 
     After the first fit of a follow run, the result names its version and its file instead.
     """
-    if (follow := run["follow"]) and follow["version"]:
+    follow = run["follow"]
+    if follow and follow["version"]:
         learning = f", learning {follow['file']}" if is_training(run) else ""
         return f"version {follow['version']}{learning}"
     total = run["total_epochs"]

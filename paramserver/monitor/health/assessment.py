@@ -139,7 +139,8 @@ class _Assessment:
         # Workers and drivers only make connections, so they may listen on loopback.
         dialed = [shard.member for shard in self._shards]
         dialed += [p.member for name, p in view.present.items() if name == evidence.leader]
-        self._blocked = {member: who for member in dialed if (who := self._cannot_reach(member))}
+        blocked = {member: self._cannot_reach(member) for member in dialed}
+        self._blocked = {member: who for member, who in blocked.items() if who}
         """The peers that others need but cannot reach, with the names of those others."""
 
     def _cannot_reach(self, member: Member) -> list[str]:
@@ -172,7 +173,8 @@ class _Assessment:
 
     def _memory(self) -> Iterator[_Finding]:
         for name, report in sorted(self._evidence.reports.items()):
-            if (rows := report.rows) is not None and rows["used"] >= NEARLY_FULL * rows["limit"]:
+            rows = report.rows
+            if rows is not None and rows["used"] >= NEARLY_FULL * rows["limit"]:
                 text = (
                     f"over {100 * NEARLY_FULL:g} % of its {format_bytes(rows['limit'])} are "
                     "used, and a full shard refuses new rows; add a shard, or raise its "

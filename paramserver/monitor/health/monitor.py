@@ -126,13 +126,15 @@ class HealthMonitor:
         known: dict[str, RunCheckpoint | None] = dict(self._published.checkpoints)
         for report in reports:
             known |= report.checkpoints
-        return {name: one for name in runs if (one := known.get(name)) is not None}
+        found = {name: known.get(name) for name in runs}
+        return {name: one for name, one in found.items() if one is not None}
 
     def _coordination_problems(self) -> list[Problem]:
         coordinator = self._coordinator
         if coordinator is None:
             return []
-        if coordinator.refusal is not None and (own := coordinator.members.own_info) is not None:
+        own = coordinator.members.own_info
+        if coordinator.refusal is not None and own is not None:
             return [_refused(own, coordinator.refusal)]
         if coordinator.state != "connected":
             text = f"the coordinator is {coordinator.state}: using the last known cluster map"

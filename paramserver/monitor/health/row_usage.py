@@ -54,14 +54,12 @@ def describe_rows(
         return {}
     nothing = PrimaryRows(slices=0, rows=[0] * len(sparse_tables), bytes=[0] * len(sparse_tables))
     holders = {member.name for chain in cluster_map.chains_of(table) for member in chain.members}
-    parts = {
-        shard: part
-        for shard in sorted(holders & reports.keys())
+    parts = {}
+    for shard in sorted(holders & reports.keys()):
+        part = reports[shard]["tables"].get(table, nothing)
         # A report may be about an earlier table of that name.
-        if len((part := reports[shard]["tables"].get(table, nothing))["rows"])
-        == len(part["bytes"])
-        == len(sparse_tables)
-    }
+        if len(part["rows"]) == len(part["bytes"]) == len(sparse_tables):
+            parts[shard] = part
     complete = sum(part["slices"] for part in parts.values()) == entry.slices
     documents = {}
     for index, (name, spec) in enumerate(sparse_tables):

@@ -279,7 +279,8 @@ class StatusCollector(Collector):
             yield from _peer(status)
         if "coordinator" in status:
             yield from _families(COORDINATOR, [], [([], status["coordinator"])])
-        if (run := status.get("run")) is not None and "steps" in run:
+        run = status.get("run")
+        if run is not None and "steps" in run:
             yield from _run(cast(RunDocument, run))
 
 

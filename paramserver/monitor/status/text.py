@@ -120,7 +120,11 @@ def _page(member: MemberInfo, multi_host: bool) -> str:
 
 def _table_lines(tables: Mapping[str, TableDocument]) -> list[str]:
     """Return a line for each durable table, the oldest checkpoint first, and for each sparse table."""
-    ages = [(age, name) for name, t in tables.items() if (age := t["checkpoint_age"]) is not None]
+    ages = [
+        (table["checkpoint_age"], name)
+        for name, table in tables.items()
+        if table["checkpoint_age"] is not None
+    ]
     lines = [f"table {name}: {_checkpoint(age)}" for age, name in sorted(ages, reverse=True)]
     sparse = []
     for name, table in tables.items():

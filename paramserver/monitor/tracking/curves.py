@@ -49,8 +49,10 @@ class Curves:
             return Points(event["step"], now, values, rewinds)
         if event["kind"] == "validation":
             return Points(event["step"], now, _named("validation", event["metrics"]))
-        if event["kind"] == "end" and (tested := event["result"].test_metrics):
-            return Points(event["result"].steps, now, _named("test", tested))
+        if event["kind"] == "end":
+            tested = event["result"].test_metrics
+            if tested:
+                return Points(event["result"].steps, now, _named("test", tested))
         if event["kind"] == "progress":
             run = event["run"]
             # The clock may jump back.

@@ -260,7 +260,8 @@ class Connection(FrameStream):
                 raise AuthenticationFailed(f"the server at {self.address} answered without TLS")
             raise self._credentials.mode_mismatch(self._handshake.me)
         reply = self._handshake.receive(message)
-        if (remote := self._handshake.remote) is not None and remote.grant is not None:
+        remote = self._handshake.remote
+        if remote is not None and remote.grant is not None:
             self._accept_grant(remote.grant)
             if self.closed:
                 return

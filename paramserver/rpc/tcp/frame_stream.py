@@ -223,10 +223,13 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._negotiate_tls(tls)
             if not tls.established:
                 return receiver.next_frame()
-        while (frame := receiver.next_frame()) is None and not receiver.stalled:
-            if not (count := tls.read_into(receiver.get_buffer())):
+        frame = receiver.next_frame()
+        while frame is None and not receiver.stalled:
+            count = tls.read_into(receiver.get_buffer())
+            if not count:
                 break
             receiver.buffer_updated(count)
+            frame = receiver.next_frame()
         return frame
 
     # Frames
@@ -345,8 +348,10 @@ class FrameStream(asyncio.BufferedProtocol, abc.ABC):
             self._close_unresponsive()
         elif action is LivenessAction.WRITE_TIMEOUT:
             self.abort(ConnectionLost(f"{self.address} has stopped reading from the connection"))
-        if received and (header := self._receiver.arriving) is not None:
-            self._report_progress(header, received)
+        if received:
+            header = self._receiver.arriving
+            if header is not None:
+                self._report_progress(header, received)
         if self._receiver.stalled:
             self._process_frames()
 

@@ -159,7 +159,9 @@ async def _open_streams(
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Copy bytes until either end closes, and then raise `EOFError` or `OSError`."""
-    while (chunk := await reader.read(CHUNK_SIZE)) and not writer.is_closing():
+    while chunk := await reader.read(CHUNK_SIZE):
+        if writer.is_closing():
+            break
         writer.write(chunk)
         if writer.transport.get_write_buffer_size():
             async with asyncio.timeout(STALL_TIMEOUT):

@@ -112,7 +112,8 @@ class Sender:
             if size > limits.meta or length > limits.body:
                 check_size(size, length, limits)
             self._traffic.add(size + length)
-            if length > MAX_INLINE_BODY and (writer := self.shm_writer) is not None:
+            writer = self.shm_writer
+            if length > MAX_INLINE_BODY and writer is not None:
                 can_read = len(pieces) == 1 or getattr(message, "accepts_pieces", True)
                 offsets = ARENA.offsets(pieces) if can_read else []
                 if offsets and writer.has_arena is None:

@@ -267,7 +267,8 @@ class RangeAssigner:
         if number >= self.spec.epochs or blocked:
             return None
         epoch = queue.epochs.get(number) or queue.epochs.setdefault(number, Epoch())
-        if epoch.assigned >= (limit := self.spec.examples):
+        limit = self.spec.examples
+        if epoch.assigned >= limit:
             return None
         by_share = examples // (8 * workers * stride)
         by_time = int(TARGET_ASSIGNMENT_SECONDS / worker.push_seconds) if worker.push_seconds else 1

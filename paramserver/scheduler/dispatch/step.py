@@ -94,7 +94,10 @@ class WindowAssignment:
                 start = gaps[0].start
                 stop = min(gaps[0].start + count, gaps[0].stop)
                 self.ranges.setdefault(worker.id, []).append(Span(start, stop))
-                gaps[:1] = [Span(stop, gaps[0].stop)] if stop < gaps[0].stop else []
+                if stop < gaps[0].stop:
+                    gaps[0] = Span(stop, gaps[0].stop)
+                else:
+                    del gaps[0]
                 count -= stop - start
 
 
@@ -173,21 +176,17 @@ class BspSteps:
         before = self.horizon
         if pace is not None:
             current = max(current, min(pace.step, self.committed + 1))
-        # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
-        if pace is not None and pace.speed is not None and pace.speed.step > 0:
-            seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
-            ahead = round(min(seconds / pace.speed.step, 2 * MAX_LOOKAHEAD))
-            if self._trains_alone(pace, workers):
-                ahead -= ahead // 2
-            # Doubling from the start limits the steps that are assigned by the first estimates.
-            ahead = min(ahead, current - self.first, MAX_LOOKAHEAD)
+            ahead = self._lookahead(current, pace, workers)
         needed = self.number + 1 if self.spec.uses_solver else current + 2
         # The margin is rounded up, because a worker must know its next step when it pushes. Between
         # hosts, the push takes most of a step, and the rest may be shorter than a report interval.
         if before >= needed + ahead - ahead // 3 or (self.spec.uses_solver and self.assignments):
             return False
-        target = needed + (0 if self.spec.uses_solver else ahead)
-        while self.horizon < target and (following := self._next_position()) is not None:
+        target = needed if self.spec.uses_solver else needed + ahead
+        while self.horizon < target:
+            following = self._next_position()
+            if following is None:
+                break
             epoch, start = following
             if epoch >= self.epoch + MAX_OPEN_EPOCHS:
                 break
@@ -210,6 +209,18 @@ class BspSteps:
             self.assignments.append(assignment)
         return self.horizon > before
 
+    def _lookahead(self, current: int, pace: Worker, workers: Workers) -> int:
+        """Return how many steps to assign ahead of step `current`, given the speed of `pace`."""
+        # A stop or a checkpoint waits for all assigned steps, so their duration must be known.
+        if pace.speed is None or not pace.speed.step > 0:
+            return 0
+        seconds = LOOKAHEAD_REPORTS * report_interval(len(workers.active))
+        ahead = round(min(seconds / pace.speed.step, 2 * MAX_LOOKAHEAD))
+        if self._trains_alone(pace, workers):
+            ahead -= ahead // 2
+        # Doubling from the start limits the steps that are assigned by the first estimates.
+        return min(ahead, current - self.first, MAX_LOOKAHEAD)
+
     @staticmethod
     def _trains_alone(worker: Worker, workers: Workers) -> bool:
         """Return True if no other worker in use has a measured speed, as while a second one joins."""
@@ -230,7 +241,9 @@ class BspSteps:
         if self.file is not None:
             return None
         validates = spec.validation_examples > 0 and last.epoch >= spec.pretraining_epochs
-        return None if validates or last.epoch + 1 >= spec.epochs else (last.epoch + 1, 0)
+        if validates or last.epoch + 1 >= spec.epochs:
+            return None
+        return last.epoch + 1, 0
 
     def _candidates(self, workers: Workers) -> list[Worker]:
         """Return the workers that may get microbatches.
@@ -239,11 +252,13 @@ class BspSteps:
         other worker.
         """
         eligible = [workers.active[peer] for peer in workers.eligible()]
-        return [w for w in eligible if w.speed is not None or self.has_work(w.id)] or eligible
+        preferred = [w for w in eligible if w.speed is not None or self.has_work(w.id)]
+        return preferred or eligible
 
     def _cover(self, assignment: WindowAssignment, candidates: Sequence[Worker]) -> None:
         """Divide a window's unassigned microbatches among `candidates`, according to their speeds."""
-        if candidates and (gaps := assignment.uncovered()):
+        gaps = assignment.uncovered()
+        if candidates and gaps:
             window = assignment.window
             count = sum(map(len, gaps))
             examples = window.stride / window.microbatches
@@ -271,10 +286,12 @@ class BspSteps:
         if not self.spec.elastic_microbatches or len(workers.active) <= count:
             return
         live = self.measured(workers)
-        if (more := min(len(live), self.max_microbatches(stride))) <= count:
+        more = min(len(live), self.max_microbatches(stride))
+        if more <= count:
             return
         for speeds in (planned_speeds(live), measured_speeds(live)):
-            current, grown = (balance(speeds, n, stride / n) for n in (count, more))
+            current = balance(speeds, count, stride / count)
+            grown = balance(speeds, more, stride / more)
             if grown.seconds > current.seconds or grown.counts.count(0) >= current.counts.count(0):
                 return
         self.set_microbatches(more, f"{len(live)} workers", workers.journal, now)
@@ -295,11 +312,11 @@ class BspSteps:
 
     def plan_for(self, worker: Worker, workers: Workers) -> StepPlan:
         """Return the `StepPlan` that lists a worker's microbatches in all unfinished steps."""
-        windows = [
-            AssignedWindow(item.window, [(span.start, span.stop) for span in own])
-            for item in self.assignments
-            if (own := item.ranges.get(worker.id))
-        ]
+        windows = []
+        for item in self.assignments:
+            ranges = [(span.start, span.stop) for span in item.ranges.get(worker.id, ())]
+            if ranges:
+                windows.append(AssignedWindow(item.window, ranges))
         return StepPlan(worker.plan, self.number, windows, report_interval(len(workers.active)))
 
     # Reassigning
@@ -359,7 +376,10 @@ class BspSteps:
             remaining: The seconds that it expects to need until its push.
             workers: The run's workers.
         """
-        if remaining < MIN_TAKEOVER_SECONDS or (item := self._assignment(worker.step)) is None:
+        if remaining < MIN_TAKEOVER_SECONDS:
+            return False
+        item = self._assignment(worker.step)
+        if item is None:
             return False
         count = item.share(worker.id)
         waiting = [
@@ -409,7 +429,8 @@ class BspSteps:
 
         Both are empty if `step` is not open.
         """
-        if (item := self._assignment(step)) is None:
+        item = self._assignment(step)
+        if item is None:
             return range(0), ()
         window = item.window
         examples = len(window.minibatch(step))
@@ -492,7 +513,8 @@ class BspSteps:
             statistics.fixed_rate = self.next_rate
         if self.spec.uses_solver:
             # A solver reuses minibatches, whose sizes may differ by one, so count steps instead.
-            epoch_done = statistics.steps % -(-self.spec.examples // self.spec.batch_size) == 0
+            steps_per_epoch = -(-self.spec.examples // self.spec.batch_size)
+            epoch_done = statistics.steps % steps_per_epoch == 0
         else:
             self.advance_minibatch()
             epoch_done = self.position == 0

@@ -44,7 +44,8 @@ def dispatch_shared(run: Run, event: Event, now: float) -> Answer | None:
         case Heartbeat(preparing=str(activity)):
             run.workers.record_preparing(PeerId(event.worker, event.incarnation), activity, now)
         case Heartbeat():
-            run.workers.record_heartbeat(peer := PeerId(event.worker, event.incarnation), now)
+            peer = PeerId(event.worker, event.incarnation)
+            run.workers.record_heartbeat(peer, now)
             if event.transferring and peer in run.workers.active:
                 run.workers.active[peer].transferred_at = now
         case ReportLink():

@@ -27,7 +27,8 @@ def record_stragglers(run: Run, now: float) -> None:
     """Add a journal event for each worker that started or stopped straggling since the last tick."""
     reasons = stragglers(run, now)
     for peer, worker in run.workers.active.items():
-        if worker.reported_straggling != (straggling := peer.name in reasons):
+        straggling = peer.name in reasons
+        if worker.reported_straggling != straggling:
             worker.reported_straggling = straggling
             kind: WorkerEventKind = "straggling" if straggling else "recovered"
             run.journal.record_worker(kind, peer.name, now, reasons.get(peer.name))

@@ -50,7 +50,10 @@ async def report_spare_hosts(
     """
     while True:
         await asyncio.sleep(CHECK_INTERVAL)
-        if _is_known(run, view.map) or (address := leader()) is None:
+        if _is_known(run, view.map):
+            continue
+        address = leader()
+        if address is None:
             continue
         request = SetSpareHosts(run.spec.name, run.spec.attempt, *me, *_wanted(run))
         try:

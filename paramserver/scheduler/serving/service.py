@@ -133,7 +133,8 @@ class SchedulerService:
         address_of: Callable[[str], str | None] = lambda _: "",
         unreachable_from: Callable[[str], Sequence[str]] = lambda _: (),
     ) -> None:
-        self.spec = spec = replicated.spec
+        spec = replicated.spec
+        self.spec = spec
         self._replicated = replicated
         self._reply_callbacks: dict[int, Callable[[Reply], None]] = {}
         self._commits = Notifier()
@@ -198,7 +199,8 @@ class SchedulerService:
         """Execute the instructions of all newly committed commands."""
         for output in self._replicated.pop_committed():
             reply = self._execute(output.instructions, output.number)
-            if (on_reply := self._reply_callbacks.pop(output.number, None)) is not None:
+            on_reply = self._reply_callbacks.pop(output.number, None)
+            if on_reply is not None:
                 on_reply(reply)
         self._commits.notify()
 
@@ -254,7 +256,9 @@ class SchedulerService:
         """
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self.handle(event, reply.set_result)
-        return _response(reply.result()) if reply.done() else self._reply_when_committed(reply)
+        if reply.done():
+            return _response(reply.result())
+        return self._reply_when_committed(reply)
 
     async def _reply_when_committed(self, reply: asyncio.Future[Reply]) -> Response:
         """Wait for the reply to an event, which becomes available when the event is committed."""
@@ -409,7 +413,8 @@ class SchedulerService:
         async def probe(peer: PeerId, address: str) -> None:
             while peer in self.run.workers.active and not self.run.finished:
                 if await has_exited(self._pool, peer.name, address):
-                    if (worker := self.run.workers.active.get(peer)) and not worker.disconnected_at:
+                    worker = self.run.workers.active.get(peer)
+                    if worker and not worker.disconnected_at:
                         self.handle(Disconnected(*peer))
                     self.handle(Suspected(*peer))
                     self._tick(shards_in_doubt=True)
@@ -420,7 +425,8 @@ class SchedulerService:
 
         while True:
             peer = await self._disconnected.get()
-            if address := self._address_of(peer.name):
+            address = self._address_of(peer.name)
+            if address:
                 group.create_task(probe(peer, address))
 
     def describe(self) -> RunDocument:
@@ -564,7 +570,8 @@ class SchedulerService:
     def _news(self) -> tuple[int, int]:
         """Return the numbers of the last requested checkpoint and the last notice, such as a join."""
         notices = self.run.journal.notices
-        return self.run.checkpoints.requested, notices[-1]["seq"] if notices else 0
+        last_notice = notices[-1]["seq"] if notices else 0
+        return self.run.checkpoints.requested, last_notice
 
     def _driver_lags(self) -> bool:
         """Return True if the next report could displace events that the driver has not seen."""

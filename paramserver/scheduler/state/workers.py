@@ -190,9 +190,8 @@ class Workers:
         state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
         state.activity = activity[:MAX_ACTIVITY_CHARS]
         state.last_seen = now
-        if (
-            elapsed := now - state.first_seen
-        ) >= state.notice_after and peer.name not in self.spares:
+        elapsed = now - state.first_seen
+        if elapsed >= state.notice_after and peer.name not in self.spares:
             state.notice_after = 2 * elapsed
             reason = f"{state.activity} ({elapsed:.0f} s so far)"
             self.journal.record_worker("preparing", peer.name, now, reason)

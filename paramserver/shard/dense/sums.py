@@ -238,8 +238,10 @@ class StepSums:
         If the optimizer's kernel will do the step's last addition, these are among the operands of that
         addition rather than the total.
         """
-        if self.closing and self._fused and len(operands := self._tree.sums[0].operands) == 2:
-            return [operand for operand in operands if operand.operands]
+        if self.closing and self._fused:
+            operands = self._tree.sums[0].operands
+            if len(operands) == 2:
+                return [operand for operand in operands if operand.operands]
         return self._unplanned.values()
 
     def buffer_sizes(self) -> list[int]:

@@ -208,5 +208,7 @@ class StepHandlers(ShardHandlers):
         The steps are applied even if the requests that pushed their gradients have ended.
         """
         for table in self._store.tables.values():
-            if table.blocked and (slices := unblocked_slices(table)):
-                self._advance(table, slices)
+            if table.blocked:
+                slices = unblocked_slices(table)
+                if slices:
+                    self._advance(table, slices)

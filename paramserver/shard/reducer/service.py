@@ -110,7 +110,8 @@ class Reducer:
         if not size or (is_encoded and isinstance(request.message, RestoreTotal)):
             return ChunkSum(np.frombuffer(bytes(body), np.uint8))
         if codec:
-            decompress(codec, body, values := np.empty(size, np.float32))
+            values = np.empty(size, np.float32)
+            decompress(codec, body, values)
             return ChunkSum(values)
         if len(body) == 4 * size:
             dtype = STORAGE_TYPES["float32"]
@@ -123,7 +124,8 @@ class Reducer:
     def _contribute(self, request: Request[Contribute]) -> Response:
         message = request.message
         reduction = self._reduction(request)
-        if not is_subtree(span := Span(message.start, message.stop), message.parts):
+        span = Span(message.start, message.stop)
+        if not is_subtree(span, message.parts):
             raise BadMessage(f"{span} is not a subtree of {message.parts} parts")
         chunk = reduction.chunk(message.chunk, len(request.body))
         if chunk is not None and chunk.total is None:
@@ -234,7 +236,8 @@ def _reply(message: AwaitTotal, reduction: Reduction, chunk: ReducedChunk | None
     if (values := chunk.total.values) is None:
         return Response(ChunkTotal(0))
     if message.chunk.codec and values.dtype == np.float32:  # only the first reply encodes it
-        chunk.total = ChunkSum(values := compress_total(message.chunk.codec, values))
+        values = compress_total(message.chunk.codec, values)
+        chunk.total = ChunkSum(values)
     check_gathered(values.nbytes)
     if values.nbytes == message.room:
         return Response(ChunkTotal(values.nbytes), [values.view(np.uint8).data])

@@ -108,7 +108,8 @@ class OutgoingBatch(NamedTuple):
         # So each element to decode is charged at least 4 bits.
         size = max(sum([array.nbytes for array in self.body]), self.decoded // 2)
         entries = len(self.message.dedup) + len(self.message.changes)
-        if isinstance(step := self.message.update, StepUpdate):
+        step = self.message.update
+        if isinstance(step, StepUpdate):
             size = size * STEP_CHARGE
             entries = entries + len(step.encoded)
         if self.rows is not None:
@@ -211,11 +212,13 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
     A stopped table still serves pulls, which requires the lease. Pending changes are not sent,
     because the error that stopped the table may have left the optimizer state partially updated.
     """
-    return [
-        OutgoingBatch(local, batch, _to_message(local, batch, [], 0, local.backup, None), [])
-        for local in slices
-        if (batch := local.replica.next_heartbeat(now)) is not None
-    ]
+    heartbeats = []
+    for local in slices:
+        batch = local.replica.next_heartbeat(now)
+        if batch is not None:
+            message = _to_message(local, batch, [], 0, local.backup, None)
+            heartbeats.append(OutgoingBatch(local, batch, message, []))
+    return heartbeats
 
 
 def _sendable(batch: Batch[Change]) -> Batch[Change]:

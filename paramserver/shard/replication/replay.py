@@ -170,7 +170,8 @@ class Replay:
         microbatches = sums[-1].stop
         end = 0
         for (start, stop, *_), payload in zip(sums, self.source.payload, strict=True):
-            if start != end or not is_subtree(span := Span(start, stop), microbatches):
+            span = Span(start, stop)
+            if start != end or not is_subtree(span, microbatches):
                 raise BadMessage(f"a step of slice {self.index} lacks microbatch {end}")
             with np.errstate(all="ignore"):
                 tree.add(span, self._decode(payload, codec), microbatches, operator.iadd)

@@ -95,16 +95,16 @@ class ReplicatedTable:
             positions: This peer's chain position by slice index.
             table: The shard's table with the primary slices; None if there are none.
         """
-        if (
-            table is not None
-        ):  # it refers to this object, and must be freed as soon as it is dropped
+        if table is not None:
+            # The table refers to this object, and must be freed as soon as it is dropped.
             self._table = weakref.ref(table)
         for index in set(self.slices) - set(positions):
             del self.slices[index]
         for index, position in positions.items():
             local = self.slices.get(index)
             if local is None:
-                local = self.slices[index] = SliceReplica(index, position)
+                local = SliceReplica(index, position)
+                self.slices[index] = local
             elif position.chain_version > local.replica.position.chain_version:
                 local.replica.reconfigure(position)
                 local.staged = None
@@ -188,7 +188,8 @@ class ReplicatedTable:
             local = self._primary(slice_)
             if not local.replica.has_read_lease(now):
                 valid = False
-                if (successor := local.replica.confirmer) is not None:
+                successor = local.replica.confirmer
+                if successor is not None:
                     self._on_expiry((self.name, successor))
             if local.replica.lease_needs_renewal(now):
                 local.replica.request_ack()
@@ -234,22 +235,8 @@ class ReplicatedTable:
         if len(set(updated)) < len(updated):
             raise BadMessage(f"a message has two updates for one slice of table {self.name!r}")
         for batch in batches:
-            if not 0 <= batch.slice < len(self._bounds) - 1:
-                raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
-            prev_index = batch.last_index if batch.prev_index is None else batch.prev_index
-            if len(batch.changes) != batch.last_index - prev_index:
-                raise BadMessage(
-                    f"a batch from index {prev_index} to {batch.last_index} has "
-                    f"{len(batch.changes)} changes"
-                )
-            size = self._bounds[batch.slice + 1] - self._bounds[batch.slice]
-            arrays = batch.arrays + (
-                sum(v.included for v in batch.vectors.vectors) if batch.vectors is not None else 0
-            )
-            if batch.update is not None:
-                size = payload_size(self.layout, batch, batch.update)
-                arrays = 1
-            result.append([take(size) for _ in range(arrays)])
+            count, size = self._array_layout(batch)
+            result.append([take(size) for _ in range(count)])
             if (batch.rows is not None) != bool(self._widths and batch.arrays):
                 raise BadMessage(f"a batch has the wrong kind of payload for table {self.name!r}")
         if later or (rest.size and not self._widths):
@@ -259,6 +246,23 @@ class ReplicatedTable:
         pieces = [batch.rows.pieces if batch.rows is not None else [] for batch in batches]
         blocks = iter(self._read_pieces([*chain(*pieces)], rest.data.cast("B")))
         return [(own, [*islice(blocks, len(p))]) for own, p in zip(result, pieces, strict=True)]
+
+    def _array_layout(self, batch: SliceBatch) -> tuple[int, int]:
+        """Validate a batch's header, and return the number of its arrays and the size of each."""
+        if not 0 <= batch.slice < len(self._bounds) - 1:
+            raise BadMessage(f"table {self.name!r} has no slice {batch.slice}")
+        prev_index = batch.last_index if batch.prev_index is None else batch.prev_index
+        if len(batch.changes) != batch.last_index - prev_index:
+            raise BadMessage(
+                f"a batch from index {prev_index} to {batch.last_index} has "
+                f"{len(batch.changes)} changes"
+            )
+        if batch.update is not None:
+            return 1, payload_size(self.layout, batch, batch.update)
+        count = batch.arrays
+        if batch.vectors is not None:
+            count += sum(vector.included for vector in batch.vectors.vectors)
+        return count, self._bounds[batch.slice + 1] - self._bounds[batch.slice]
 
     def plan_replays(
         self, batches: Sequence[SliceBatch], body: Sequence[Floats], staging: Staging | None
@@ -300,7 +304,8 @@ class ReplicatedTable:
         return read_blocks(body, [(piece.rows, self._widths[piece.store]) for piece in pieces])
 
     def _local(self, index: int) -> SliceReplica:
-        if (local := self.slices.get(index)) is None:
+        local = self.slices.get(index)
+        if local is None:
             raise Moved(
                 f"this peer is not a replica of slice {self.name}/{index}", chain_version=-1
             )
@@ -319,7 +324,8 @@ class ReplicatedTable:
         """
         local = self._local(message.slice)
         transfer = (message.chain_version, message.transfer)
-        if message.chain_version != (known := local.replica.position.chain_version):
+        known = local.replica.position.chain_version
+        if message.chain_version != known:
             raise Moved(
                 f"the chain of slice {self.name}/{message.slice} differs", chain_version=known
             )
@@ -363,14 +369,12 @@ class ReplicatedTable:
         """
         if not pieces:
             return IncomingRows(self._spec, self._memory, transfer)
-        if local.staged is None or (local.staged.transfer, local.staged.pieces) != (
-            transfer,
-            pieces,
-        ):
+        staged = local.staged
+        if staged is None or staged.transfer != transfer or staged.pieces != pieces:
             raise Rejected(
                 f"rows that were sent ahead for slice {self.name}/{local.index} are missing"
             )
-        return local.staged
+        return staged
 
     def _prepare_rows(
         self, local: SliceReplica, batch: SliceBatch, blocks: Sequence[RowBlock]
@@ -379,7 +383,8 @@ class ReplicatedTable:
 
         Returns a function that applies the rows and cannot fail, or None if there are no new rows.
         """
-        if (rows := batch.rows) is None:
+        rows = batch.rows
+        if rows is None:
             return None
         incoming = self._staged(local, (batch.chain_version, rows.transfer), rows.staged)
         if incoming is local.staged:

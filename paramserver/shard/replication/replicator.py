@@ -194,7 +194,7 @@ class Replicator:
         for name, entry in cluster_map.tables.items():
             replicated = self._tables.get(name)
             if replicated is None or replicated.attempt != entry.attempt:
-                replicated = self._tables[name] = ReplicatedTable(
+                replicated = ReplicatedTable(
                     name,
                     entry,
                     self._on_change,
@@ -202,6 +202,7 @@ class Replicator:
                     self._store.memory,
                     self._leases.sender.wake,
                 )
+                self._tables[name] = replicated
             replicated.remote = remote if entry.spec.has_dense_steps else set()
             replicated.mismatched &= {member.id for member in cluster_map.members}
             table = self._store.tables.get(name)
@@ -266,9 +267,8 @@ class Replicator:
         if not batches:
             return None
         acked = await self._deliver(replicated, stream, batches)
-        if (
-            stream.snapshots or stream.rounds
-        ):  # any of the slices may have gone on to another stream
+        if stream.snapshots or stream.rounds:
+            # Any of the slices may have gone on to another stream.
             for rounds in False, True:
                 self._sender.wake(stream._replace(snapshots=False, rounds=rounds))
         if acked and stream.snapshots:
@@ -339,15 +339,14 @@ class Replicator:
                 if header is not None:
                     message.batches.append(header)
                     body += [array.data.cast("B") for array in outgoing.body if array.size]
-                    rows += outgoing.rows.inline if outgoing.rows is not None else ()
+                    if outgoing.rows is not None:
+                        rows += outgoing.rows.inline
             body += [buffer for _, block in rows for buffer in block.buffers()]
-            reply = (
-                None
-                if not message.batches
-                else await self._sender.request(
+            reply = None
+            if message.batches:
+                reply = await self._sender.request(
                     link, message, body, self._timeout, replicated.attempt, on_progress
                 )
-            )
             if reply is not None:
                 acked.update(reply.slices)
                 if reply.mismatched:
@@ -359,7 +358,8 @@ class Replicator:
                 outgoing.complete(acked=outgoing.message.slice in acked)
             self._applier.published.notify(stream.table)
         if len(acked) < len(batches):
-            failures[stream.successor] += progressed
+            if progressed:
+                failures[stream.successor] += 1
             return False
         del failures[stream.successor]
         return True
@@ -403,15 +403,16 @@ class Replicator:
                 lambda: any(self._catch_up_statuses()), POLL_INTERVAL
             ):
                 await asyncio.sleep(CATCH_UP_POLL_INTERVAL)
-            groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
-            for status in self._catch_up_statuses():
-                if status.caught_up:
-                    groups.setdefault((status.successor, status.chain_version), []).append(
-                        status.owner
-                    )
-            for (successor, version), owners in groups.items():
-                await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
+            await self._report_caught_up()
             await self._report_unreachable()
+
+    async def _report_caught_up(self) -> None:
+        groups: dict[tuple[PeerId, int], list[ChainOwner]] = {}
+        for status in self._catch_up_statuses():
+            if status.caught_up:
+                groups.setdefault((status.successor, status.chain_version), []).append(status.owner)
+        for (successor, version), owners in groups.items():
+            await self._notify_leader(ReportCaughtUp(*self._me, *successor, version, owners))
 
     async def _report_unreachable(self) -> None:
         groups: dict[tuple[PeerId, bool], list[ReplicationLink]] = {}
@@ -504,10 +505,13 @@ class Replicator:
             await self._warm_up(request.message.table, wait)
         if any(map(self._has_many_rows, batches)):
             for batch in batches:
-                if (rows := self._replicated(request).staged_for(batch)) is not None:
+                rows = self._replicated(request).staged_for(batch)
+                if rows is not None:
                     await asyncio.get_running_loop().run_in_executor(None, rows.merge)
             await self._applier.published.until(lambda: not self._applier.writes_rows, wait)
-        replays = await self._replay(request) if any(batch.update for batch in batches) else []
+        replays = []
+        if any(batch.update for batch in batches):
+            replays = await self._replay(request)
         replayed = {replay.index: replay for replay, matches in replays if matches}
         mismatched = len(replayed) < len(replays)
         return await await_response(self._store_batches(request, replayed, mismatched=mismatched))

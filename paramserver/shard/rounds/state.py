@@ -125,7 +125,8 @@ def _copy_encoded(
     copies = {}
     for index, *_ in message.slices:
         payload, words = np.split(words, [table.codec.sizes[index] // 4])
-        if (round_ := rounds.get(index)) is not None and len(round_.encoded) == len(round_.pushes):
+        round_ = rounds.get(index)
+        if round_ is not None and len(round_.encoded) == len(round_.pushes):
             count = len(round_.pushes) + 1
             if count <= MAX_ENCODED_PUSHES and count * payload.size < round_.total.size:
                 copies[index] = table.gradients.copy(payload)

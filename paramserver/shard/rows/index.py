@@ -131,5 +131,7 @@ class KeyIndex:
     def insert(self, keys: Keys, slots: Slots) -> None:
         """Add distinct keys that are not in the index yet. Call `reserve` first."""
         self._table.insert(keys, slots)
-        if self._next is not None and (reused := slots < self._moved).any():
-            self._next.insert(keys[reused], slots[reused])
+        if self._next is not None:
+            reused = slots < self._moved
+            if reused.any():
+                self._next.insert(keys[reused], slots[reused])

@@ -44,13 +44,15 @@ def warm_records(
     records[:, :dim] = weights = block.values
     if state is not None:
         records[:, dim : dim + optimizer.state_columns(dim)] = state
-    if optimizer.name == "ftrl" and (alpha := rate_at(optimizer.learning_rate, update)):
-        # FTRL derives the weights from z, so its first step would otherwise forget them.
-        n = records[:, dim : 2 * dim]
-        z = records[:, 2 * dim : 3 * dim]
-        divisor = (np.sqrt(n) + optimizer.beta) / alpha + optimizer.l2
-        derived = -weights * divisor - np.sign(weights) * optimizer.l1
-        z[...] = np.where(weights == 0, z.clip(-optimizer.l1, optimizer.l1), derived)
+    if optimizer.name == "ftrl":
+        alpha = rate_at(optimizer.learning_rate, update)
+        if alpha:
+            # FTRL derives the weights from z, so its first step would otherwise forget them.
+            n = records[:, dim : 2 * dim]
+            z = records[:, 2 * dim : 3 * dim]
+            divisor = (np.sqrt(n) + optimizer.beta) / alpha + optimizer.l2
+            derived = -weights * divisor - np.sign(weights) * optimizer.l1
+            z[...] = np.where(weights == 0, z.clip(-optimizer.l1, optimizer.l1), derived)
     return records
 
 

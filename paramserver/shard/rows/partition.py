@@ -321,8 +321,10 @@ class RowPartition:
         self.unwritten.popleft()
         if earlier := [snapshot for snapshot in self.snapshots if snapshot.n < n]:
             earlier[-1].record([(index, before)])
-        if index < len(self.tables) and (expire_after := self.tables[index].expire_after):
-            self._sweep(index, expire_after, len(slots))
+        if index < len(self.tables):
+            expire_after = self.tables[index].expire_after
+            if expire_after:
+                self._sweep(index, expire_after, len(slots))
 
     def flush(self) -> None:
         """Write all `unwritten` chunks at once, or raise `OutOfMemory`."""

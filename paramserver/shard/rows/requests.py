@@ -137,10 +137,12 @@ def page_size(message: ListRows, slice_: Slice) -> int:
 
 def list_rows(message: ListRows, slice_: Slice) -> tuple[ListedRows, list[memoryview]]:
     """Answer a `ListRows`, or raise `Rejected` if it does not match the table."""
-    if (rows := slice_.rows) is None or message.store >= len(rows.tables):
+    rows = slice_.rows
+    if rows is None or message.store >= len(rows.tables):
         raise Rejected(f"table {message.table!r} has no sparse table number {message.store}")
     version = slice_.version(message.step, uncommitted=False)
-    if message.limit > (most := max_listed_rows(rows.tables[message.store])):
+    most = max_listed_rows(rows.tables[message.store])
+    if message.limit > most:
         raise Rejected(f"table {message.table!r} lists at most {most} rows at a time")
     (keys, weights), following = read_page(
         rows, message.store, version.n, message.start, message.limit

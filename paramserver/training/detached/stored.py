@@ -409,7 +409,8 @@ class StoredRun:
         tenure = self._last_in("tenures")  # read first, so that no submission is missed
         state = None
         with contextlib.suppress(InvalidDocument):
-            if (state := self.state()) is not None and not state.ended:
+            state = self.state()
+            if state is not None and not state.ended:
                 raise UserError(f"run {self.name} has not ended: `paramserver runs stop` ends it")
         if not any(self._keys_in(one) for one in FOLDERS if one != "tenures"):
             raise UserError(f"the cluster's storage has no run {self.name}")
@@ -472,12 +473,9 @@ class StoredRun:
         Call it only after `write_state` has succeeded for a state that needs no others.
         """
         kept = set(map(self.part_key, used))
-        self._storage.delete(
-            [
-                key
-                for key in self._storage.list(self._key("outputs"))
-                if key not in kept
-                and (writer := key.rpartition("/")[2].partition("-")[0]).isdecimal()
-                and int(writer) <= tenure
-            ]
-        )
+        unused = []
+        for key in self._storage.list(self._key("outputs")):
+            writer = key.rpartition("/")[2].partition("-")[0]
+            if key not in kept and writer.isdecimal() and int(writer) <= tenure:
+                unused.append(key)
+        self._storage.delete(unused)

@@ -77,11 +77,13 @@ def adopt_checkpoint(directory: Path, run_log: RunLog) -> Manifest | None:
     Raises:
         BadCheckpoint: The checkpoint is damaged.
     """
-    if not (path := directory / MANIFEST_FILE).exists():
+    path = directory / MANIFEST_FILE
+    if not path.exists():
         return None
     names = [path.name]
     try:
-        names += (manifest := decode_manifest(path.read_bytes())).files
+        manifest = decode_manifest(path.read_bytes())
+        names += manifest.files
         return run_log.add_copy(manifest.flattened(), path.parent)
     finally:
         for name in names:  # a user's directory may have a folder of this name, with other files
@@ -310,10 +312,11 @@ class StoredDriver:
             if not training.cancelled():
                 training.exception()  # or asyncio logs it if the storage has raised an error too
         code = result.exit_code if result.status == "failed" else 0
+        error = None if training.cancelled() else training.exception()
         if training.cancelled():
             result.status = "stopped"
             code = 0
-        elif isinstance(error := training.exception(), ParamserverError):
+        elif isinstance(error, ParamserverError):
             if isinstance(error, LockLost):
                 raise error
             result.fail(error)

@@ -115,7 +115,9 @@ class BaseDriver(ABC):
         self._stop_timeout: asyncio.Timeout | None = None
         self._long_poll: asyncio.Timeout | None = None  # lets `stop` interrupt it
         self._announced_wait: str | None = None
-        self._unreachable = self._warned_unreachable = self._warned_idle = False
+        self._unreachable = False
+        self._warned_unreachable = False
+        self._warned_idle = False
         self._saver: RunSaver | None = None  # while `_drive` runs
         self._copies = CopyKeeper(self.plan, self._spec, peer)
         self._loop = asyncio.get_running_loop()
@@ -183,7 +185,8 @@ class BaseDriver(ABC):
         name = self._spec.name
         if name in cluster_map.runs:
             return STARVED if cluster_map.runs[name].starved else None
-        if (queued := cluster_map.queued(name)) is not None:
+        queued = cluster_map.queued(name)
+        if queued is not None:
             return queued.waits_for if queued.behind_others else None
         full = len(cluster_map.queue) >= MAX_QUEUED_RUNS and not self.started
         return "a place in the queue" if full else None
@@ -199,9 +202,11 @@ class BaseDriver(ABC):
 
     def waits_for(self) -> str | None:
         """Describe what the run is waiting for; return None if it is in progress."""
-        if (queued := self._peer.view.map.queued(self._spec.name)) is not None:
+        queued = self._peer.view.map.queued(self._spec.name)
+        if queued is not None:
             return queued.waits_for
-        if (reason := self._behind_others()) is not None:
+        reason = self._behind_others()
+        if reason is not None:
             return reason
         if self._unreachable:
             return "an unreachable peer"
@@ -327,10 +332,11 @@ class BaseDriver(ABC):
         """
         spec = self._spec
         run = self._peer.view.map.runs.get(self._spec.name)
-        if run is not None and run.attempt >= spec.attempt and run.tenure > spec.tenure:
+        if run is None:
+            return
+        if run.attempt >= spec.attempt and run.tenure > spec.tenure:
             raise taken_over(spec.name)
-        is_same = run is not None and (run.attempt, run.tenure) == (spec.attempt, spec.tenure)
-        if run is not None and is_same and run.driver != spec.driver:
+        if run.attempt == spec.attempt and run.tenure == spec.tenure and run.driver != spec.driver:
             raise SlicesLost(
                 f"attempt {spec.attempt} of run {spec.name} is left over from before the "
                 "coordinator's restart"
@@ -385,16 +391,11 @@ class BaseDriver(ABC):
                 if self._stop_reason is not None and not stop_sent:
                     await pool.request(address, StopRun(name, self._stop_reason), timeout=timeout)
                     stop_sent = self.started  # until then, an earlier attempt may have replied
-                if (directive := await self._next_directive(address, revision)) is None:
+                directive = await self._next_directive(address, revision)
+                if directive is None:
                     continue
                 self._check_tenure()
-                if directive.attempt != self._spec.attempt:
-                    raise UnknownTable(f"run {name} is still at an earlier attempt")
-                if directive.state["cause"] == WorkersOutOfMemory.__name__:
-                    result.steps = directive.state["steps"]
-                    raise WorkersOutOfMemory(str(directive.state["error"]))
-                if directive.lost:
-                    raise SlicesLost(str(directive.state["error"]))
+                self._check_directive(directive, result)
                 await saver.unblock(directive)
                 if directive.state["steps"] == result.steps and not directive.finished:
                     await probe_shards(self._peer, self._spec)
@@ -416,6 +417,16 @@ class BaseDriver(ABC):
                 saver.maybe_checkpoint(directive.checkpoint, requested=requested, group=group)
             if directive.finished:
                 return directive.state
+
+    def _check_directive(self, directive: Directive, result: Result) -> None:
+        """Raise an error if a directive is from another attempt, or if the run has to restart."""
+        if directive.attempt != self._spec.attempt:
+            raise UnknownTable(f"run {self._spec.name} is still at an earlier attempt")
+        if directive.state["cause"] == WorkersOutOfMemory.__name__:
+            result.steps = directive.state["steps"]
+            raise WorkersOutOfMemory(str(directive.state["error"]))
+        if directive.lost:
+            raise SlicesLost(str(directive.state["error"]))
 
     async def _observe(self, result: Result, state: RunDocument, group: asyncio.TaskGroup) -> None:
         """Act on a new state of the run. Work that takes longer runs in ``group``."""
@@ -482,16 +493,19 @@ class BaseDriver(ABC):
         if state["consistency"] != "bsp":
             return
         kinds = {worker["kind"] for worker in state["workers"].values() if worker["kind"]}
-        if self._device_kinds and (new := kinds - self._device_kinds):
+        new = kinds - self._device_kinds
+        if self._device_kinds and new:
             echo(
                 f"new kind of device: {', '.join(sorted(new))}; the run started on "
                 f"{', '.join(sorted(self._device_kinds))}, so its result will not be bit-identical to "
                 "that of an uninterrupted run"
             )
             self._device_kinds = frozenset()
-        if not self._warned_idle and (note := self._explain_idle_workers(state)):
-            self._warned_idle = True
-            echo(note)
+        if not self._warned_idle:
+            note = self._explain_idle_workers(state)
+            if note:
+                self._warned_idle = True
+                echo(note)
 
     def _explain_idle_workers(self, state: RunDocument) -> str | None:
         """Return how to use the workers for which a step has no microbatch, if there are any."""
@@ -519,10 +533,12 @@ class BaseDriver(ABC):
         """
         spec = self._spec
         now = self._clock.read(self._loop.time())
-        since = since if since is not None else now
+        if since is None:
+            since = now
         if self._behind_others() is not None and not self._is_starved:
             return now
-        self._unreachable |= self.may_have_trained if self.stopping else self.started
+        if self.started or (self.stopping and self.may_have_trained):
+            self._unreachable = True
         elapsed = now - since
         if self._unreachable and not self._warned_unreachable and elapsed >= WARN_UNREACHABLE_AFTER:
             self._warned_unreachable = True

@@ -158,7 +158,8 @@ class Driver(BaseDriver):
         """Serve the task's blobs, if it has any, until cancelled."""
         peer = self._peer
         spec = self._spec
-        if (blobs := self.plan.task.blobs()) or spec.follows:
+        blobs = self.plan.task.blobs()
+        if blobs or spec.follows:
             server = BlobServer(spec, blobs, peer.blob_pool, lambda: peer.runs.address(spec.name))
             await server.run(peer.handlers)
 

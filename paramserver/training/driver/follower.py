@@ -255,7 +255,8 @@ class Follower:
     async def _report(self, error: str | None = None) -> None:
         """Tell the scheduler the newest version and the feed's problems, if they have changed."""
         done = None
-        if self.newest is not None and (version := self.newest.version) is not None:
+        if self.newest is not None and self.newest.version is not None:
+            version = self.newest.version
             name = version.file and escape_controls(version.file)
             path = self.newest.directory
             done = VersionDone(

@@ -142,7 +142,8 @@ def read_answer(directory: Directory, request: str) -> int | None:
     pending = _read(directory, REQUEST_FILE, _Request)
     if pending is not None and pending.id == request:
         return None
-    if (answer := _read(directory, ANSWER_FILE, _Answer)) is None or answer.id != request:
+    answer = _read(directory, ANSWER_FILE, _Answer)
+    if answer is None or answer.id != request:
         return None
     if answer.version is None:
         raise UserError(answer.refusal)

@@ -137,7 +137,8 @@ class RunWorker:
                         f"run {self.spec.name} was unreachable for "
                         f"{self.spec.recovery_timeout:g} s: {error}"
                     ) from error
-                await asyncio.sleep(delay := backoff.next())
+                delay = backoff.next()
+                await asyncio.sleep(delay)
                 if self.reporter.seconds_since_reply < 2 * delay:
                     backoff.reset()
                 self._prefetcher.invalidate()

@@ -244,10 +244,12 @@ class WorkerRole:
         async def announce() -> None:
             with contextlib.suppress(ParamserverError):  # joining that run deals with its errors
                 run = self._allotted(peer)
-                if run is not None and (following := await peer.runs.spec(run)) is not None:
-                    reporter = self._reporter(peer.me, peer, following, "")
-                    reporter.activity = f"finishing a step of run {spec.name}"
-                    await reporter.send_heartbeats()
+                if run is not None:
+                    following = await peer.runs.spec(run)
+                    if following is not None:
+                        reporter = self._reporter(peer.me, peer, following, "")
+                        reporter.activity = f"finishing a step of run {spec.name}"
+                        await reporter.send_heartbeats()
 
         def has_ended() -> bool:
             return not peer.view.map.has_run(spec.name, spec.attempt)

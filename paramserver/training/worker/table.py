@@ -106,7 +106,10 @@ class WorkerTable(TableClient):
         """
         entry = self.router.entry
         near = (i for i in reversed(range(entry.slices)) if self._primary(i).host == self._host)
-        if step < 0 or (index := next(near, None)) is None:
+        if step < 0:
+            return
+        index = next(near, None)
+        if index is None:
             return
         refs = [SliceRef(index, entry.chain_versions[index])]
         router = self.router
@@ -144,7 +147,8 @@ class WorkerTable(TableClient):
 
     def use_compression(self, runner: CodecRunner = REFERENCE) -> None:
         """Set up the state for compressing pushes and pulls, if the table uses compression."""
-        if (spec := self._spec).compression is not None:
+        spec = self._spec
+        if spec.compression is not None:
             codec = SliceCodec(spec)
             self._shadows = ShadowClient(codec, runner, str(self.me))
             self._feedback = ErrorFeedback(codec, runner)

@@ -142,8 +142,10 @@ class SessionKeeper:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Mark the session closed when the background task exits, to release its waiters."""
-        if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("%s: the session task crashed", self.host, exc_info=error)
+        if not task.cancelled():
+            error = task.exception()
+            if error is not None:
+                log.error("%s: the session task crashed", self.host, exc_info=error)
         self.session.move(SessionState.CLOSED)
 
     async def close(self) -> None:

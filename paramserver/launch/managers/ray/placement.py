@@ -62,11 +62,12 @@ def choose_nodes(
     chosen = {}
     free = {node.id: dict(node.available) for node in nodes}
     for name, need in needs.items():
-        ranks = [
-            (peers[node], "GPU" not in need and left.get("GPU", 0) > 0, -slots, node)
-            for node, left in free.items()
-            if (slots := count_slots(left, need))
-        ]
+        ranks = []
+        for node, left in free.items():
+            slots = count_slots(left, need)
+            if slots:
+                wastes_gpu = "GPU" not in need and left.get("GPU", 0) > 0
+                ranks.append((peers[node], wastes_gpu, -slots, node))
         if ranks:
             node = chosen[name] = min(ranks)[-1]
             peers[node] += 1

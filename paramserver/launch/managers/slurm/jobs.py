@@ -139,7 +139,8 @@ class BatchJobs:
         try:
             _, estimate = call(["sbatch", "--test-only", *self._options(worker)], "#!/bin/sh\n")
         except Refused as error:
-            if _NODES_DOWN not in (estimate := str(error)):  # they may come back
+            estimate = str(error)
+            if _NODES_DOWN not in estimate:  # they may come back
                 raise self._refusal(worker, error) from None
         chosen = re.search(r"in partition (\S+)", estimate)
         partition = self._job.config.slurm.partition or (chosen[1] if chosen else None)
@@ -150,13 +151,14 @@ class BatchJobs:
     def _options(self, name: str) -> list[str]:
         """Return the options for a peer's resources. The user's options come last, so they win."""
         config = self._job.config.slurm
+        size = megabytes(self._job)
         values = {
             "partition": config.partition,
             "account": config.account,
             "qos": config.qos,
             "time": config.time,
             "cpus-per-task": self._job.cpus,
-            "mem": f"{size}M" if (size := megabytes(self._job)) else None,
+            "mem": f"{size}M" if size else None,
             "gres": "gpu:1" if self._job.commands[name].gpus else None,
         }
         options = [f"--{key}={value}" for key, value in values.items() if value is not None]
@@ -170,7 +172,8 @@ class BatchJobs:
 
     def start(self, name: str, bootstrap: BootstrapInfo, output: Path, guardian: Guardian) -> None:
         """Submit a peer's job."""
-        if not (secret := self._directory / BOOTSTRAP_FILE).exists():
+        secret = self._directory / BOOTSTRAP_FILE
+        if not secret.exists():
             bootstrap.write(secret)
         script = peer_script(self._job, name, "--bootstrap", str(secret))
         words = [

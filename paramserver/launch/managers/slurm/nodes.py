@@ -37,7 +37,8 @@ class SlurmNode:
     def slots(self, job: LaunchJob, *, gpu: bool = False) -> int:
         """Return how many of the job's peers fit on this node. With ``gpu``, each needs a GPU."""
         limits = [self.cpus // job.cpus, *([self.gpus] if gpu else [])]
-        if (needed := megabytes(job)) is not None and self.megabytes > 1:
+        needed = megabytes(job)
+        if needed is not None and self.megabytes > 1:
             limits.append(self.megabytes // needed)
         return min(limits)
 

@@ -115,13 +115,13 @@ class SparkLauncher:
     def _executors(self) -> list[slots.Executor]:
         with self._calling():  # the public status tracker has neither IDs nor cores
             found = self._context._jsc.sc().statusStore().executorList(True)
-            return [
-                slots.Executor(
-                    one.id(), one.hostPort().rpartition(":")[0], cores, one.activeTasks()
-                )
-                for one in map(found.apply, range(found.size()))
-                if (cores := one.totalCores())
-            ]
+            executors = []
+            for one in map(found.apply, range(found.size())):
+                cores = one.totalCores()
+                if cores:
+                    host = one.hostPort().rpartition(":")[0]
+                    executors.append(slots.Executor(one.id(), host, cores, one.activeTasks()))
+            return executors
 
     def start(self, names: Sequence[str], bootstrap: BootstrapInfo) -> None:
         """Submit a job for each peer, with a preference for the least used host."""

@@ -112,7 +112,8 @@ def _create_in_thread(settings: dict[str, str], log: Path, timeout: float) -> An
     thread.start()
     waited = 0.0
     while waited < timeout:
-        thread.join(step := min(NOTICE_INTERVAL, timeout - waited))
+        step = min(NOTICE_INTERVAL, timeout - waited)
+        thread.join(step)
         if created.done():
             return created.result()
         waited += step

@@ -310,7 +310,10 @@ class Agent:
 def _read_requests(timeout: float) -> Iterator[dict[str, Any]]:
     """Yield the driver's messages until the input closes, or is silent for ``timeout`` seconds."""
     rest = b""
-    while select.select([0], [], [], timeout)[0] and (chunk := os.read(0, 1 << 20)):
+    while select.select([0], [], [], timeout)[0]:
+        chunk = os.read(0, 1 << 20)
+        if not chunk:
+            break
         *lines, rest = (rest + chunk).split(b"\n")
         yield from map(json.loads, lines)
 

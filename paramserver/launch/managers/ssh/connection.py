@@ -248,7 +248,8 @@ class AgentConnection:
     def wait_for(self, *kinds: str) -> Message:
         """Wait for the agent's next message of one of ``kinds``, discarding any other messages."""
         while True:
-            if (message := self.receive()) is not None and message["kind"] in kinds:
+            message = self.receive()
+            if message is not None and message["kind"] in kinds:
                 return message
 
     def _transfer(self) -> None:

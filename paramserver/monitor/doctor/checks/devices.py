@@ -153,7 +153,10 @@ async def _check_device(
     during = ""
     try:
         async with start_probe(PROBE_MODULE, select, mode, timeout=DEVICE_TIMEOUT) as probe:
-            while not {"end", "error"} & (message := await probe.receive()).keys():
+            while True:
+                message = await probe.receive()
+                if "end" in message or "error" in message:
+                    break
                 during = f" in {message['checking']}" if "checking" in message else ""
                 _record_message(findings, record, message)
             record.failure = message.get("error", "")

@@ -75,17 +75,25 @@ class Credentials:
 
     def contexts(self) -> Contexts:
         """Return the contexts for a new connection, with the current secrets or certificates."""
-        if self._site is not None and (current := _file_versions(self._site)) != self._loaded:
-            try:
-                self._contexts = _site_contexts(self._site)
-                self._loaded = current
-                self._reload_error = ""
-            except ConfigurationError as error:  # such as a new certificate beside the old key
-                # The next connection tries again: the cause may pass, like too many open files.
-                if str(error) != self._reload_error:
-                    self._reload_error = str(error)
-                    log.warning("keeping the previous TLS certificate: %s", error)
+        self._reload_certificates()
         return self._contexts or _derived_contexts(accepted_secrets(self._secret))
+
+    def _reload_certificates(self) -> None:
+        """Load the site's certificates again if their files have changed."""
+        if self._site is None:
+            return
+        current = _file_versions(self._site)
+        if current == self._loaded:
+            return
+        try:
+            self._contexts = _site_contexts(self._site)
+            self._loaded = current
+            self._reload_error = ""
+        except ConfigurationError as error:  # such as a new certificate beside the old key
+            # The next connection tries again: the cause may pass, like too many open files.
+            if str(error) != self._reload_error:
+                self._reload_error = str(error)
+                log.warning("keeping the previous TLS certificate: %s", error)
 
     def watch(self, on_change: Callable[[], None]) -> Callable[[], None]:
         """Keep reloading the secret file, if there is one; return a function that stops this.

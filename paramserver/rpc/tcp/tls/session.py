@@ -232,7 +232,8 @@ class TlsSession:
         self._send_records()
 
     def _send_records(self) -> None:
-        if (records := self._outgoing.read()) and not self._transport.is_closing():
+        records = self._outgoing.read()
+        if records and not self._transport.is_closing():
             self._transport.write(records)
 
     # Closing

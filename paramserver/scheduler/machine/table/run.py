@@ -125,7 +125,9 @@ class TableRun(Run):
     @property
     def stride(self) -> int:
         """The number of examples in one BSP step, one SSP or ASP push, or one local step of DiLoCo."""
-        return self.batch_size * (self.spec.local_steps if self.spec.diloco is None else 1)
+        if self.spec.diloco is not None:
+            return self.batch_size
+        return self.batch_size * self.spec.local_steps
 
     @property
     def final_step(self) -> int | None:
@@ -260,7 +262,7 @@ class TableRun(Run):
             self.phase = Phase.SOLVE
             self.reschedule()
         elif self.follow is not None and file is not None and self.step.file is None:
-            self.follow.files = self.follow.files + 1
+            self.follow.files += 1
             self.follow.examples = file.examples
             self._wait_for_file(now)
         else:
@@ -371,13 +373,15 @@ class TableRun(Run):
         self.revision += 1
         if self.stop_reason is not None:
             self.finish("stopped", now)
+            return
         # A solver's last trial point may be far worse than its best weights.
-        elif self.spec.uses_solver or not self._fail_if_diverged(now, final=True):
-            if self.spec.test_examples:
-                self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
-                self._evaluate("test", now)
-            else:
-                self._complete(now)
+        if not self.spec.uses_solver and self._fail_if_diverged(now, final=True):
+            return
+        if self.spec.test_examples:
+            self.journal.record_phase(Phase.EVALUATE, "evaluating on the test data", now)
+            self._evaluate("test", now)
+        else:
+            self._complete(now)
 
     def _complete(self, now: float) -> None:
         """End a run that has trained and tested. In a follow run, that was only the first fit."""
@@ -456,19 +460,24 @@ class TableRun(Run):
         elif evaluation.split == "validation":
             self._record_validation(evaluation.number, total, now)
         else:
-            self.statistics.test = total
-            if self.stop_reason is not None:
-                self.finish("stopped", now)
-            elif self.follow is not None:
-                self.step.file = None
-                self.phase = Phase.WAIT
-                self.reschedule()
-            else:
-                self._complete(now)
+            self._record_test(total, now)
+
+    def _record_test(self, total: MetricSums, now: float) -> None:
+        """Record the metrics of the test data, or of the file that a follow run has scored."""
+        self.statistics.test = total
+        if self.stop_reason is not None:
+            self.finish("stopped", now)
+        elif self.follow is not None:
+            self.step.file = None
+            self.phase = Phase.WAIT
+            self.reschedule()
+        else:
+            self._complete(now)
 
     def _record_validation(self, pass_id: int, total: MetricSums, now: float) -> None:
         """Record a validation; if it is the best so far, wait for the driver to save the model."""
-        if (error := self.early_stopping.missing_metric(total)) is not None:
+        error = self.early_stopping.missing_metric(total)
+        if error is not None:
             self.fail(UserError(error), now)
             return
         epochs = self.statistics.epochs_done
@@ -493,7 +502,8 @@ class TableRun(Run):
 
     def end_validation(self, now: float) -> None:
         """Resume training, and exclude the validation's duration from the training time."""
-        self.evaluations.pending_best = self.evaluations.current = None
+        self.evaluations.pending_best = None
+        self.evaluations.current = None
         self.statistics.exclude_time(self.evaluations.started_at, now)
         self._continue_training(now)
 
@@ -567,13 +577,16 @@ class TableRun(Run):
         stopping = self.early_stopping
         self._restore_shared(saved, now)
         vars(statistics).update(vars(saved.restore_pushes()))
-        step.number = step.committed = step.first = saved.step
+        step.number = saved.step
+        step.committed = saved.step
+        step.first = saved.step
         step.epoch = saved.epoch
         step.position = saved.position
         step.epoch_sums = saved.epoch_sums.restore()
         self.ranges.queue = saved.queue.restore()
         self.batch_size = saved.batch_size
-        stopping.history = stopping.previous = saved.early_stopping.restore()
+        stopping.history = saved.early_stopping.restore()
+        stopping.previous = stopping.history
         if self.spec.epochs <= saved.total_epochs:  # raising the epochs restarts a stopped run
             stopping.reason = stopping.check_patience()
             self.solver_ended = saved.solver_ended

@@ -170,10 +170,12 @@ class BspTrainer(Trainer):
         step = self._machine.step
         overlapped = None
         try:
-            if self.error is None and (burst := self._bursts.begin()) is not None:
-                self._gradients.drop_ahead()
-                await self._bursts.take(burst)
-                return StepEvent.READY
+            if self.error is None:
+                burst = self._bursts.begin()
+                if burst is not None:
+                    self._gradients.drop_ahead()
+                    await self._bursts.take(burst)
+                    return StepEvent.READY
             if self.prefetcher.iteration != step:
                 self._gradients.drop_ahead()
                 return await self._pull(step)
@@ -219,7 +221,8 @@ class BspTrainer(Trainer):
             if not await self._unless_interrupted(pulling):
                 return StepEvent.PULL_FAILED
         finally:
-            network = min(self._meter.transfer, seconds := self._now() - started)
+            seconds = self._now() - started
+            network = min(self._meter.transfer, seconds)
             self.reporter.pending.record_time(network=network, waiting=seconds - network)
         if not is_partial:  # or the pull says nothing about the other slices
             self._machine.record_committed(buffer.committed)

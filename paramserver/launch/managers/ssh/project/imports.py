@@ -28,14 +28,17 @@ def read_imports(script: Path, search_path: Sequence[Path]) -> tuple[set[str], s
     seen: set[Path] = set()
     waiting = [script, script.with_name("__init__.py")]
     while waiting:
-        if (file := waiting.pop()) in seen:
+        file = waiting.pop()
+        if file in seen:
             continue
         seen.add(file)
         for level, name in _imports(file):
             top = name.partition(".")[0]
             if level:
                 waiting += _module_files(file.parents[level - 1 : level], name)
-            elif top not in PACKAGES and (own := _module_files(roots, name)):
+                continue
+            own = [] if top in PACKAGES else _module_files(roots, name)
+            if own:
                 waiting += own
             elif top not in sys.stdlib_module_names:
                 names.update(_with_parents(name))
