@@ -13,7 +13,7 @@ import numpy as np
 
 from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.ops import activations, attention, layer_norm, losses, reductions
 from paramserver_kernels.optimizer import OptimizerRunner, OptimizerSpec, Update, state_count
 
@@ -76,7 +76,7 @@ def measure_layers(engine: Engine) -> Iterator[Measurement]:
 
     x, y = (_random_array(engine, (16, 64, 32, 32), seed) for seed in (1, 2))
     weights = _random_array(engine, (64, 64, 3, 3), 3)
-    window = Window((3, 3), padding=(1, 1))
+    window = SlidingWindow((3, 3), padding=(1, 1))
     for case, *call in (
         ("forward", engine.convolve, x, weights, y),
         ("backward data", engine.convolve_backward_data, y, weights, x),

@@ -17,7 +17,7 @@ from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, state_count
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.ops import (
     activations,
     attention,
@@ -60,7 +60,7 @@ MATMUL_SHAPES = {
     ", large": (710, 650, 19),
 }
 """(M, N, K) by the suffix of the check's name. A GPU has another kernel for each of these shapes."""
-WINDOW = Window((3, 3), (2, 2), (1, 1))
+WINDOW = SlidingWindow((3, 3), (2, 2), (1, 1))
 POSITIONS = (7, 6)
 RNG = random.rng_state(7, 11, 13)
 LABELS = np.arange(ROWS, dtype=np.int32) % COLUMNS
@@ -161,7 +161,7 @@ def _matmul(layout: GemmLayout, shape: tuple[int, int, int], case: _Case) -> Non
 
 
 def _convolution(channels: int, case: _Case) -> None:
-    window = Window((3, 3), padding=(1, 1))
+    window = SlidingWindow((3, 3), padding=(1, 1))
     filters = 2 * channels
     engine = case.engine
     shapes = (BATCH, channels, 13, 11), (filters, channels, 3, 3), (BATCH, filters, 13, 11)

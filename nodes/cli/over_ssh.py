@@ -25,11 +25,11 @@ from paramserver.training import RunDirectory
 
 if TYPE_CHECKING:
     from nodes.cli.train import Foreground
-    from nodes.run import Receiver, RunInputs, RunSettings, Session
+    from nodes.run import ProjectWriter, RunInputs, RunSettings, Session
 
 
-def open_receiver(record: RunRecord) -> Receiver | None:
-    """Return the `Receiver` for the files that a run's script writes, or None if it returns none."""
+def open_receiver(record: RunRecord) -> ProjectWriter | None:
+    """Return the `ProjectWriter` for the files of a run's script, or None if it returns none."""
     if not record.project.exists():
         return None
     from nodes.frameworks import FileReceiver  # slow to import

@@ -45,7 +45,7 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ScriptTask:
-    """The task of a run that executes a script. It implements `paramserver.training.ReplicaTask`.
+    """The task of a run that executes a script. It implements `paramserver.training.MemberTask`.
 
     Attributes:
         description: The description that the first worker sent.
@@ -122,5 +122,5 @@ class ScriptTask:
         return parse_table_spec("model", table)
 
     def export_model(self, state: Path, path: Path) -> None:
-        """Write the model file of a saved state; see `ReplicaTask.export_model`."""
+        """Write the model file of a saved state; see `MemberTask.export_model`."""
         export_model(state, path, has_rows=bool(self.description.rows))

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
         private_cache,
     )
     from nodes.run.detached.downloading import Download, read_result
-    from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun, Receiver
+    from nodes.run.detached.handle import ClusterRun, DetachedRun, OpenRun, ProjectWriter
     from nodes.run.detached.inputs import (
         DATA_PREFIX,
         InputFiles,
@@ -95,7 +95,7 @@ if TYPE_CHECKING:
         non_default_keys,
         resume_options,
     )
-    from nodes.run.progress_bar import REDRAW_INTERVAL, Progress, show_transfer
+    from nodes.run.progress_bar import REDRAW_INTERVAL, ProgressDisplay, show_transfer
     from nodes.run.sampling import (
         AUGMENTATION_STREAM,
         BLOCK_ORDER_STREAM,

@@ -18,7 +18,7 @@ LINE_INTERVAL = 10.0
 BAR_WIDTH = 20
 
 
-class Progress:
+class ProgressDisplay:
     """A context manager that draws a progress bar on a terminal, or else prints occasional lines.
 
     Args:
@@ -73,7 +73,7 @@ def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
     """
     context = copy_context()
     done = 0
-    progress = Progress(stage, None, "MB")
+    progress = ProgressDisplay(stage, None, "MB")
 
     def advance(size: int) -> None:
         nonlocal done

@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from paramserver.checkpoint.storage.directory import (
         Directory,
         LocalDirectory,
-        View,
+        Subdirectory,
         open_directory,
         sync_folder,
     )

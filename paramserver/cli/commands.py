@@ -64,7 +64,7 @@ class Command(NamedTuple):
         return typer.main.get_command(app)
 
 
-class Group(NamedTuple):
+class CommandGroup(NamedTuple):
     """An executable, or a command that has subcommands.
 
     Attributes:
@@ -74,11 +74,11 @@ class Group(NamedTuple):
     """
 
     summary: str
-    sections: Mapping[str, Mapping[str, Command | Group]]
+    sections: Mapping[str, Mapping[str, Command | CommandGroup]]
     default: str | None = None
 
     @property
-    def commands(self) -> dict[str, Command | Group]:
+    def commands(self) -> dict[str, Command | CommandGroup]:
         """The subcommands of all sections, by name."""
         return {name: one for section in self.sections.values() for name, one in section.items()}
 
@@ -149,7 +149,7 @@ class _Group(TyperGroup):
     Its help lists placeholder commands, which have only a name and a summary.
     """
 
-    def __init__(self, name: str, group: Group) -> None:
+    def __init__(self, name: str, group: CommandGroup) -> None:
         self._group = group
         super().__init__(
             name=name,
@@ -181,7 +181,7 @@ class _Group(TyperGroup):
             nested = [
                 f" (did you mean {word} {name}?)"
                 for word, one in commands.items()
-                if isinstance(one, Group) and name in one.commands
+                if isinstance(one, CommandGroup) and name in one.commands
             ]
             hint = nested[0] if nested else did_you_mean(name, [*commands])
             ctx.fail(f"unknown command {name!r}{hint}")

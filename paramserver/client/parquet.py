@@ -88,7 +88,7 @@ def _writer(path: Path, dim: int) -> Generator[None, Batch | None]:
 
 
 @dataclass(frozen=True, slots=True)
-class RowSource:
+class ParquetRows:
     """The rows in a Parquet file or a directory of them; see `SparseTableClient.import_parquet`."""
 
     path: Path

@@ -15,7 +15,7 @@ from paramserver.client.routing import GroupCall
 from paramserver.client.rows import RowPayload
 from paramserver.client.window import PushWindow
 from paramserver.errors import DeadlineExceeded, ShardFull, StaleSequence
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import (
     AwaitRound,
     JoinRound,
@@ -40,7 +40,7 @@ class NumberedPush:
     me: PeerId
     window: PushWindow
     sequence: int
-    values: Floats | Encoded
+    values: Floats | EncodedGradient
     versions: Sequence[int]
     scale: float
     learning_rate: float | None
@@ -107,7 +107,7 @@ class NumberedPush:
     def _message(self, call: GroupCall, ticket: int, rows: tuple[int, ...]) -> Push | JoinRound:
         header = call.router.table, *self.me, self.sequence, self.window.acknowledged_below
         slices = [PushedSlice(*ref, self.versions[ref.slice]) for ref in call.group.refs]
-        encoded = isinstance(self.values, Encoded)
+        encoded = isinstance(self.values, EncodedGradient)
         if self.rules is not None:
             return JoinRound(*header, slices, self.rules(), ticket, encoded)
         return Push(

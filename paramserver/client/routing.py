@@ -27,7 +27,7 @@ from paramserver.errors import (
     WrongAttempt,
 )
 from paramserver.rpc import ConnectionPool, RequestMessage
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import SliceRef
 
 T = TypeVar("T")
@@ -114,9 +114,9 @@ class GroupCall:
     group: SliceGroup
     retry: RetryState
 
-    def part(self, array: Floats | Encoded) -> memoryview:
+    def part(self, array: Floats | EncodedGradient) -> memoryview:
         """Return the group's range of ``array``, float32 [table size], as bytes and without a copy."""
-        if isinstance(array, Encoded):
+        if isinstance(array, EncodedGradient):
             return array.of(self.group.indices)
         return array[self.group.start : self.group.stop].data.cast("B")
 

@@ -379,7 +379,7 @@ class SparseTableClient:
         from paramserver.client import parquet  # importing pyarrow is slow
 
         self._require_no_steps()
-        source = parquet.RowSource(check_path("path", path), self.dim, id_column, weights_column)
+        source = parquet.ParquetRows(check_path("path", path), self.dim, id_column, weights_column)
         batches = await source.check()
         expire_after = self.spec.expire_after
         if expire_after is not None and batches > expire_after:

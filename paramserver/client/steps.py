@@ -22,7 +22,7 @@ from paramserver.client.rows import RowPayload
 from paramserver.cluster import Member, TableEntry
 from paramserver.config import BATCH_BYTES, ITEMSIZE, Rows, global_norm
 from paramserver.errors import DeadlineExceeded, NotStaged, ParamserverError
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import PushSums, PushSumsReply, SliceRef, SliceVersion, Subtree
 from paramserver.shard.replication.messages import PullBackup
 from paramserver_kernels.engine.magnitude import BOUND
@@ -94,7 +94,7 @@ class PartialSum(NamedTuple):
     values: Floats
     weight: float | None = None
     rows: Rows = ()
-    encoded: Encoded | None = None
+    encoded: EncodedGradient | None = None
     norm: float | None = None
 
 
@@ -162,7 +162,7 @@ class StepPush:
         entry = router.entry
         self._into = into if entry.spec.combine != "solver" else None
         self._subtrees: list[Subtree] = []
-        self._values: list[Floats | Encoded] = []
+        self._values: list[Floats | EncodedGradient] = []
         self._rows: list[RowPayload] = []
         bound = 0.0
         self._encoded = False

@@ -36,7 +36,7 @@ from paramserver.errors import (
     ShardFull,
     UserError,
 )
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import (
     Initialize,
     Pull,
@@ -436,7 +436,7 @@ class TableClient:
 
     async def push_checked(
         self,
-        values: Floats | Encoded,
+        values: Floats | EncodedGradient,
         *,
         scale: float = 1.0,
         learning_rate: float | None = None,

@@ -81,7 +81,7 @@ class CatchUpStatus(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Batch(Generic[C]):
+class ChangeBatch(Generic[C]):
     """Consecutive changes for the successor, like Raft's AppendEntries.
 
     A batch without changes is a heartbeat: its acknowledgment confirms the chain version.
@@ -128,7 +128,7 @@ class Replica(Generic[C]):
         self._sent_seq = 0  # sequence number of the last batch sent
         self._requested_seq = 0  # of the batch whose acknowledgment `request_ack` has asked for
         self._acked_seq = 0  # of the last batch acknowledged
-        self._in_flight: tuple[Batch[C], float] | None = None
+        self._in_flight: tuple[ChangeBatch[C], float] | None = None
         self._lease_start = -math.inf
         self._set_position(position)
 
@@ -200,7 +200,7 @@ class Replica(Generic[C]):
         self._extend(self.last_index + 1, (change,))
         return self.last_index
 
-    def receive(self, batch: Batch[C]) -> tuple[C, ...] | None:
+    def receive(self, batch: ChangeBatch[C]) -> tuple[C, ...] | None:
         """Accept a batch from the predecessor.
 
         Returns:
@@ -269,7 +269,7 @@ class Replica(Generic[C]):
             return False
         return self._match_index != self.last_index or self._requested_seq > self._acked_seq
 
-    def next_batch(self, now: float) -> Batch[C] | None:
+    def next_batch(self, now: float) -> ChangeBatch[C] | None:
         """Return the next batch to send, or None unless `has_batch`."""
         if not self.has_batch:
             return None
@@ -277,7 +277,7 @@ class Replica(Generic[C]):
         changes = tuple(self._log) if match_index is not None else ()
         return self._start_batch(match_index, self.last_index, changes, now)
 
-    def next_heartbeat(self, now: float) -> Batch[C] | None:
+    def next_heartbeat(self, now: float) -> ChangeBatch[C] | None:
         """Return a batch without changes, with which the next replica can confirm the chain version.
 
         The result is None if no acknowledgment is needed, if another batch is in flight, or if the
@@ -291,13 +291,15 @@ class Replica(Generic[C]):
 
     def _start_batch(
         self, prev_index: int | None, last_index: int, changes: tuple[C, ...], now: float
-    ) -> Batch[C]:
+    ) -> ChangeBatch[C]:
         self._sent_seq += 1
-        batch = Batch(self.position.chain_version, self._sent_seq, prev_index, last_index, changes)
+        batch = ChangeBatch(
+            self.position.chain_version, self._sent_seq, prev_index, last_index, changes
+        )
         self._in_flight = batch, now
         return batch
 
-    def on_ack(self, batch: Batch[C]) -> None:
+    def on_ack(self, batch: ChangeBatch[C]) -> None:
         """Record that the successor and all replicas after it have acknowledged ``batch``."""
         if self._in_flight is None or self._in_flight[0] is not batch:
             return  # already failed, or from an earlier chain version
@@ -325,7 +327,7 @@ class Replica(Generic[C]):
         self._join_lag = lag
         self._needs_acks = lag <= MAX_JOIN_LAG or lag > 0.75 * before
 
-    def on_failure(self, batch: Batch[C]) -> None:
+    def on_failure(self, batch: ChangeBatch[C]) -> None:
         """Record that ``batch`` was not acknowledged; the next batch will resend its changes."""
         if self._in_flight is not None and self._in_flight[0] is batch:
             self._in_flight = None

@@ -25,7 +25,7 @@ import secrets
 
 from paramserver.base import PeerId, join_first
 from paramserver.cluster.map import MAX_ENDED_RUNS, ClusterMap
-from paramserver.cluster.map_entries import Block, RunEntry, TableEntry
+from paramserver.cluster.map_entries import RunEntry, SliceBlock, TableEntry
 from paramserver.cluster.messages import MapVersion
 
 MAX_TIMELINES = 64
@@ -273,7 +273,7 @@ def _renumbered_run(run: RunEntry, index: list[int], revision: int) -> RunEntry:
 
     Its reducers start over, because the two maps may have given one version to different lists.
     """
-    block = _renumbered(Block(0, run.chain, run.chain_version, run.joining), index)
+    block = _renumbered(SliceBlock(0, run.chain, run.chain_version, run.joining), index)
     script = run.script
     if script is not None:
         reducers = tuple(index[i] for i in script.reducers)
@@ -281,7 +281,7 @@ def _renumbered_run(run: RunEntry, index: list[int], revision: int) -> RunEntry:
     return run.model_copy(update={"chain": block.chain, "joining": block.joining, "script": script})
 
 
-def _renumbered(block: Block, index: list[int]) -> Block:
+def _renumbered(block: SliceBlock, index: list[int]) -> SliceBlock:
     """Return a block in which each member's index ``i`` is replaced with ``index[i]``."""
     return block._replace(
         chain=tuple(index[i] for i in block.chain),

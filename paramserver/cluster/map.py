@@ -24,13 +24,13 @@ from paramserver.cluster.chain import Position, ReplicaRole
 from paramserver.cluster.leader.balance import balanced
 from paramserver.cluster.leader.placement import interleave, place
 from paramserver.cluster.map_entries import (
-    Block,
     Chain,
     Member,
     NonNegativeInt64,
     QueuedRun,
     RunEntry,
     ScriptPlacement,
+    SliceBlock,
     TableEntry,
 )
 from paramserver.cluster.messages import MapVersion, RandomId
@@ -295,7 +295,7 @@ class ClusterMap(FrozenModel):
             spec=spec,
             attempt=attempt if attempt is not None else revision % (1 << 32),
             blocks=tuple(
-                Block(slices, tuple(members.index(shards[shard]) for shard in chain), revision)
+                SliceBlock(slices, tuple(members.index(shards[shard]) for shard in chain), revision)
                 for slices, chain in chains
             ),
             creation=creation,
@@ -406,7 +406,7 @@ class ClusterMap(FrozenModel):
             driver = self.scheduler(run)
             assert driver is not None
             return Chain((driver,), None, entry.chain_version, 0, 1, ChainOwner("run", run))
-        block = Block(0, entry.chain, entry.chain_version, entry.joining)
+        block = SliceBlock(0, entry.chain, entry.chain_version, entry.joining)
         return self._chain(block, self.tables[entry.tables[0]].replicas, ChainOwner("run", run))
 
     def chains_of(self, table: str) -> list[Chain]:
@@ -415,7 +415,7 @@ class ClusterMap(FrozenModel):
         owner = ChainOwner("table", table)
         return [self._chain(block, entry.replicas, owner) for block in entry.blocks]
 
-    def _chain(self, block: Block, replicas: int, owner: ChainOwner) -> Chain:
+    def _chain(self, block: SliceBlock, replicas: int, owner: ChainOwner) -> Chain:
         joining = self.members[block.joining] if block.joining is not None else None
         members = tuple(self.members[i] for i in block.chain)
         target = tuple(self.members[i] for i in block.target)
@@ -453,9 +453,9 @@ class ClusterMap(FrozenModel):
     def _with_all_chains(self, chains: Sequence[Chain]) -> ClusterMap:
         members = self._members_with([*dict.fromkeys(m for c in chains for m in c.all_members)])
         index = {member: i for i, member in enumerate(members)}
-        blocks: dict[ChainOwner, list[Block]] = {}
+        blocks: dict[ChainOwner, list[SliceBlock]] = {}
         for chain in chains:
-            block = Block(
+            block = SliceBlock(
                 chain.slices,
                 tuple(index[member] for member in chain.members),
                 chain.chain_version,
@@ -508,7 +508,7 @@ class ClusterMap(FrozenModel):
         return members
 
 
-def _is_valid_move(block: Block) -> bool:
+def _is_valid_move(block: SliceBlock) -> bool:
     """Return True if a block's fields for rebalancing are consistent, which validates a map.
 
     A block with a target chain must have a joining replica or a handoff in progress, and the target may
@@ -523,10 +523,10 @@ def _is_valid_move(block: Block) -> bool:
     return is_moving and len(replicas.intersection(block.target)) == len(block.target)
 
 
-def _merge_blocks(blocks: Iterable[Block]) -> tuple[Block, ...]:
+def _merge_blocks(blocks: Iterable[SliceBlock]) -> tuple[SliceBlock, ...]:
     """Merge adjacent blocks that have the same chain and chain version."""
     return tuple(
-        Block(sum(block.slices for block in same), *chain)
+        SliceBlock(sum(block.slices for block in same), *chain)
         for chain, same in groupby(blocks, key=lambda block: block[1:])
     )
 

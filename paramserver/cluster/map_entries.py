@@ -108,7 +108,7 @@ class Chain(NamedTuple):
         return self._replace(members=members, joining=joining, target=(), handoff=handoff)
 
 
-class Block(NamedTuple):
+class SliceBlock(NamedTuple):
     """Consecutive slices that share a chain, as stored in the cluster map.
 
     Attributes:
@@ -176,7 +176,7 @@ class TableEntry(FrozenModel):
 
     spec: TableSpec
     attempt: Annotated[int, Field(ge=0, lt=1 << 32)]
-    blocks: tuple[Block, ...]
+    blocks: tuple[SliceBlock, ...]
     creation: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
     replicas: Annotated[int, Field(gt=0)] = 1
     storage: TableStorage | None = None
@@ -188,9 +188,9 @@ class TableEntry(FrozenModel):
         return {key: value for key, value in write(self).items() if value is not None}
 
     @field_serializer("blocks")
-    def _write_blocks(self, blocks: tuple[Block, ...]) -> list[tuple[object, ...]]:
+    def _write_blocks(self, blocks: tuple[SliceBlock, ...]) -> list[tuple[object, ...]]:
         """Omit the fields for moves and joining replicas where unused, to keep the map small."""
-        return [block[:3] if block == Block(*block[:3]) else block for block in blocks]
+        return [block[:3] if block == SliceBlock(*block[:3]) else block for block in blocks]
 
     @field_serializer("spec")
     def _write_spec(self, spec: TableSpec) -> dict[str, object]:
@@ -201,7 +201,7 @@ class TableEntry(FrozenModel):
         """
         return spec.model_dump(mode="json", exclude_defaults=True)
 
-    def with_blocks(self, blocks: tuple[Block, ...]) -> TableEntry:
+    def with_blocks(self, blocks: tuple[SliceBlock, ...]) -> TableEntry:
         """Return a copy of this entry whose slices are placed on the chains in ``blocks``.
 
         Use this instead of `model_copy`, which would keep cached properties that describe the old
@@ -250,7 +250,7 @@ class ScriptPlacement(FrozenModel):
 
 
 class RunEntry(FrozenModel):
-    """An active run and its scheduler's chain. The chain fields are the same as in `Block`.
+    """An active run and its scheduler's chain. The chain fields are the same as in `SliceBlock`.
 
     Attributes:
         tables: The names of the tables that are created and dropped with the run. The scheduler's

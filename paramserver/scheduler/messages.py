@@ -345,7 +345,7 @@ class PlanSwitch(NamedTuple):
     successor: PeerId | None
 
 
-class ReplicaPlan(NamedTuple):
+class MemberPlan(NamedTuple):
     """The workers of a script, and their roles.
 
     Attributes:
@@ -497,7 +497,7 @@ class RoleNote(NamedTuple):
     wants_meetings: bool = False
 
 
-class ReplicaProgress(NamedTuple):
+class MemberProgress(NamedTuple):
     """The part of a `Report` that tells the scheduler how far a script's worker is, and what it does.
 
     Attributes:
@@ -521,14 +521,14 @@ class ReplicaProgress(NamedTuple):
         longest_in_script: The longest time that its script has taken between two collectives.
         confirmed: True once it has shown that it agrees with the older workers.
         is_deferred: True if it has failed to join within an epoch, and must join at the start of one.
-        holding: The kind of boundary at which it waits because of `ReplicaPlan.hold`.
+        holding: The kind of boundary at which it waits because of `MemberPlan.hold`.
         cursor: If it is a member, its position.
         saved_preview: The number of a preview that it has just offered, or 0.
         wanted_preview: While it awaits or fetches a preview, the lowest number that it accepts; else 0.
         readiness: Where it can enter the plan, once it has got ready from a preview.
         lag: Why it cannot catch up, as a sentence for the user that follows its name.
         skipped_setup: True if its script has skipped set-up code that only the main worker runs.
-        restart_obstacle: Why it cannot restart as `ReplicaPlan.restarting` asks, such as an edit to the
+        restart_obstacle: Why it cannot restart as `MemberPlan.restarting` asks, such as an edit to the
             script's code.
         main_gaps: The steps in which it has skipped code that no main worker may have completed.
         not_bit_identical: Why it has found that the run is not bit-identical to others.
@@ -550,7 +550,7 @@ class ReplicaProgress(NamedTuple):
     speed: Speed | None
     records: Annotated[list[ScriptRecord], Field(max_length=MAX_RECORDS)]
     length: tuple[Increment | None, Increment | None] | None = None
-    published: ReplicaPlan | None = None
+    published: MemberPlan | None = None
     unpublished: bool = False
     outcome: Outcome | None = None
     reason: str = ""
@@ -588,7 +588,7 @@ class CheckIn:
 
     rank: Increment
     note: bytes
-    plan: ReplicaPlan | None = None
+    plan: MemberPlan | None = None
     role: RoleNote = RoleNote()
     hosts: Annotated[int, Field(gt=0, le=1 << 16)] = 1
 
@@ -614,8 +614,8 @@ class PlanState:
         previews_in_use: The numbers of the previews that must not be deleted yet.
     """
 
-    plan: ReplicaPlan | None = None
-    start: ReplicaPlan | None = None
+    plan: MemberPlan | None = None
+    start: MemberPlan | None = None
     checkpoint: int = 0
     stop: bool = False
     status: str = "running"
@@ -689,7 +689,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
             `ranges` was applied.
         sync: The worker's position in DiLoCo, to which the reply is a `SyncState`.
         host: The host part of the worker's address.
-        replica: The position of a script's worker.
+        member: The position of a script's worker.
     """
 
     control = True  # reports must not queue behind pushes and pulls
@@ -721,7 +721,7 @@ class Report(RequestMessage[Ack | SyncState | Work]):
     sync: SyncProgress | None = None
     full_shard: str | None = None
     host: str = ""
-    replica: ReplicaProgress | None = None
+    member: MemberProgress | None = None
 
 
 @message(3012)

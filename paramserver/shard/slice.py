@@ -13,7 +13,7 @@ from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
-from paramserver.shard.vectors.store import Vectors
+from paramserver.shard.vectors.store import SliceVectors
 
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.
@@ -130,7 +130,7 @@ class SliceState:
         self.previous: list[Weights] = []
         self.state: tuple[Floats, ...] = ()
         self.squares: tuple[float, ...] = ()
-        self.vectors = Vectors()
+        self.vectors = SliceVectors()
         self.rows: RowPartition | None = None
         self.last_update: LastUpdate | None = None
         self._state_views = set[object]()

@@ -14,7 +14,7 @@ from paramserver_kernels.errors import KernelError, MalformedPayload, NotFinite
 from paramserver_kernels.opencl import operations
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.opencl.operations import HostOperations
-from paramserver_kernels.ops.codecs import PIECE, Launcher, decode, encode
+from paramserver_kernels.ops.codecs import PIECE, KernelRunner, decode, encode
 from tests.harness.devices import without_inline_queue
 
 CODECS = [Codec("bf16"), Codec("int8"), Codec("int4"), Codec("top_k", 0.01), Codec("top_k", 0.5)]
@@ -23,7 +23,7 @@ LARGEST = np.finfo(np.float32).max
 
 
 @pytest.fixture(scope="module")
-def launch(opencl: OpenCLEngine) -> Launcher:
+def launch(opencl: OpenCLEngine) -> KernelRunner:
     with without_inline_queue() if opencl.device.inline is None else nullcontext():
         return HostOperations(opencl.info)
 
@@ -44,7 +44,7 @@ def inputs(rng: np.random.Generator, size: int) -> Iterator[np.ndarray]:
         yield np.asarray(pair, np.float32)
 
 
-def results(launch: Launcher | None, codec: Codec, pair: np.ndarray) -> dict[str, bytes]:
+def results(launch: KernelRunner | None, codec: Codec, pair: np.ndarray) -> dict[str, bytes]:
     """Run each variant of both operations, on arrays that are aligned to only four bytes."""
     values, other = pair
     words = codec.layout(pair.shape[1]).words
@@ -62,7 +62,7 @@ def results(launch: Launcher | None, codec: Codec, pair: np.ndarray) -> dict[str
     return {name: array.tobytes() for name, array in found.items()}
 
 
-def check(launch: Launcher, codec: Codec, rng: np.random.Generator, *sizes: int) -> None:
+def check(launch: KernelRunner, codec: Codec, rng: np.random.Generator, *sizes: int) -> None:
     for size in sizes:
         for case, pair in enumerate(inputs(rng, size)):
             ours = results(launch, codec, pair)
@@ -72,7 +72,7 @@ def check(launch: Launcher, codec: Codec, rng: np.random.Generator, *sizes: int)
 
 @each_codec
 def test_kernels_match_the_reference(
-    launch: Launcher, codec: Codec, rng: np.random.Generator
+    launch: KernelRunner, codec: Codec, rng: np.random.Generator
 ) -> None:
     check(launch, codec, rng, 1, 15, 17, 63, 64, 65, 255, 256, 257)
     pair = rng.integers(-99, 99, (2, 4097)).astype(np.float32)  # two blocks of top-k
@@ -82,7 +82,7 @@ def test_kernels_match_the_reference(
 @pytest.mark.heavy
 @each_codec
 def test_many_blocks_match_the_reference(
-    launch: Launcher, codec: Codec, rng: np.random.Generator
+    launch: KernelRunner, codec: Codec, rng: np.random.Generator
 ) -> None:
     check(launch, codec, rng, 4095, 4096, 4097, 2 * PIECE + 1)
 
@@ -104,7 +104,7 @@ def test_results_survive_contraction_and_flushed_denormals(
 
 @each_codec
 @pytest.mark.parametrize("bad", [np.nan, -np.inf, LARGEST])
-def test_what_is_not_finite_is_not_encoded(launch: Launcher, codec: Codec, bad: float) -> None:
+def test_what_is_not_finite_is_not_encoded(launch: KernelRunner, codec: Codec, bad: float) -> None:
     values = np.ones(300, np.float32)
     payload = np.empty(codec.layout(300).words, np.uint32)
     values[-1] = bad
@@ -115,7 +115,7 @@ def test_what_is_not_finite_is_not_encoded(launch: Launcher, codec: Codec, bad: 
 
 @each_codec
 def test_any_payload_is_refused_or_decoded_alike(
-    launch: Launcher, codec: Codec, rng: np.random.Generator
+    launch: KernelRunner, codec: Codec, rng: np.random.Generator
 ) -> None:
     base = rng.standard_normal(70, np.float32)
     refused = 0

@@ -3,7 +3,7 @@ import pytest
 
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import DeviceError, KernelError
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.reference import matmul_conv as reference
@@ -13,28 +13,32 @@ Shape = tuple[int, int, int, int]
 
 # Edge cases of the NHWC kernels: channel counts not divisible by 16 or 8, more than one panel of 64,
 # small images that share a block, images split into strips, and both input-gradient algorithms.
-NHWC_CASES: list[tuple[Shape, int, Window]] = [
-    ((5, 16, 4, 5), 17, Window((3, 3), padding=(1, 1))),
-    ((3, 17, 9, 9), 31, Window((3, 3), (2, 2), (1, 1))),
-    ((2, 20, 9, 8), 24, Window((2, 3), (1, 1), (0, 2), (2, 2))),
-    ((1, 70, 6, 7), 84, Window((3, 1), padding=(1, 0))),
-    ((2, 96, 5, 5), 8, Window((1, 1), (2, 3))),
-    ((2, 64, 41, 40), 24, Window((3, 2), padding=(1, 0))),
+NHWC_CASES: list[tuple[Shape, int, SlidingWindow]] = [
+    ((5, 16, 4, 5), 17, SlidingWindow((3, 3), padding=(1, 1))),
+    ((3, 17, 9, 9), 31, SlidingWindow((3, 3), (2, 2), (1, 1))),
+    ((2, 20, 9, 8), 24, SlidingWindow((2, 3), (1, 1), (0, 2), (2, 2))),
+    ((1, 70, 6, 7), 84, SlidingWindow((3, 1), padding=(1, 0))),
+    ((2, 96, 5, 5), 8, SlidingWindow((1, 1), (2, 3))),
+    ((2, 64, 41, 40), 24, SlidingWindow((3, 2), padding=(1, 0))),
 ]
 # B, C, H, W, then filters and window: LeNet's layers, and every edge: padding, strides that do and do
 # not divide, dilation, rows not divisible by eight, windows as large as the input.
-CASES: list[tuple[Shape, int, Window]] = [
-    ((1, 1, 1, 1), 1, Window((1, 1))),
-    ((5, 1, 28, 28), 20, Window((5, 5))),
-    ((3, 20, 12, 12), 50, Window((5, 5))),
-    ((2, 8, 16, 16), 13, Window((3, 3), padding=(1, 1))),
-    ((2, 3, 11, 13), 7, Window((3, 2), (2, 3), (1, 2))),
-    ((3, 7, 9, 10), 4, Window((2, 3), (1, 1), (0, 0), (2, 2))),
-    ((1, 2, 19, 18), 6, Window((3, 3), (2, 1), (2, 2), (3, 2))),
-    ((2, 5, 4, 6), 9, Window((4, 6))),
-    ((4, 6, 5, 16), 3, Window((1, 1), (2, 2))),
-    ((64, 4, 7, 7), 3, Window((4, 4))),
-    ((1, 130, 2, 11), 7, Window((3, 3), padding=(1, 1))),  # more taps than the CPU packs at a time
+CASES: list[tuple[Shape, int, SlidingWindow]] = [
+    ((1, 1, 1, 1), 1, SlidingWindow((1, 1))),
+    ((5, 1, 28, 28), 20, SlidingWindow((5, 5))),
+    ((3, 20, 12, 12), 50, SlidingWindow((5, 5))),
+    ((2, 8, 16, 16), 13, SlidingWindow((3, 3), padding=(1, 1))),
+    ((2, 3, 11, 13), 7, SlidingWindow((3, 2), (2, 3), (1, 2))),
+    ((3, 7, 9, 10), 4, SlidingWindow((2, 3), (1, 1), (0, 0), (2, 2))),
+    ((1, 2, 19, 18), 6, SlidingWindow((3, 3), (2, 1), (2, 2), (3, 2))),
+    ((2, 5, 4, 6), 9, SlidingWindow((4, 6))),
+    ((4, 6, 5, 16), 3, SlidingWindow((1, 1), (2, 2))),
+    ((64, 4, 7, 7), 3, SlidingWindow((4, 4))),
+    (
+        (1, 130, 2, 11),
+        7,
+        SlidingWindow((3, 3), padding=(1, 1)),
+    ),  # more taps than the CPU packs at a time
     *NHWC_CASES,
 ]
 
@@ -42,7 +46,7 @@ CASES: list[tuple[Shape, int, Window]] = [
 HEAVY = [*CASES[1:4], CASES[9], NHWC_CASES[-1]]
 
 
-def out_shape(shape: Shape, filters: int, window: Window) -> Shape:
+def out_shape(shape: Shape, filters: int, window: SlidingWindow) -> Shape:
     return (shape[0], filters, *window.output_size((shape[2], shape[3])))
 
 
@@ -52,7 +56,7 @@ def out_shape(shape: Shape, filters: int, window: Window) -> Shape:
     ids=str,
 )
 def test_convolution_and_its_gradients(
-    engine: Engine, shape: Shape, filters: int, window: Window
+    engine: Engine, shape: Shape, filters: int, window: SlidingWindow
 ) -> None:
     x = normal(1, *shape)
     w = normal(2, filters, shape[1], *window.size)
@@ -97,7 +101,9 @@ def test_convolution_and_its_gradients(
 
 
 @pytest.mark.parametrize(("shape", "filters", "window"), CASES[3:7], ids=str)
-def test_gradients_match_finite_differences(shape: Shape, filters: int, window: Window) -> None:
+def test_gradients_match_finite_differences(
+    shape: Shape, filters: int, window: SlidingWindow
+) -> None:
     source = np.random.default_rng(5)
     x = source.standard_normal(shape)
     w = source.standard_normal((filters, shape[1], *window.size))
@@ -128,9 +134,11 @@ def test_gradients_match_finite_differences(shape: Shape, filters: int, window: 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize(("channels", "filters"), [(4, 7), (24, 40)])
-@pytest.mark.parametrize("window", [Window((3, 3)), Window((3, 3), (2, 2), (1, 1))], ids=str)
+@pytest.mark.parametrize(
+    "window", [SlidingWindow((3, 3)), SlidingWindow((3, 3), (2, 2), (1, 1))], ids=str
+)
 def test_result_is_independent_of_other_images_in_batch(
-    opencl: OpenCLEngine, channels: int, filters: int, window: Window
+    opencl: OpenCLEngine, channels: int, filters: int, window: SlidingWindow
 ) -> None:
     x = normal(1, 9, channels, 14, 14)
     w = normal(2, filters, channels, 3, 3)
@@ -150,7 +158,7 @@ def test_result_is_independent_of_other_images_in_batch(
 
 
 def test_output_views_do_not_write_out_of_bounds(engine: Engine) -> None:
-    window = Window((3, 3), padding=(1, 1))
+    window = SlidingWindow((3, 3), padding=(1, 1))
     x = normal(1, 2, 3, 5, 5)
     w = normal(2, 4, 3, 3, 3)
     grad_output = normal(3, 2, 4, 5, 5)
@@ -173,7 +181,7 @@ def test_output_views_do_not_write_out_of_bounds(engine: Engine) -> None:
 
 @pytest.mark.heavy
 def test_failed_workspace_allocation_keeps_old_workspace(opencl: OpenCLEngine) -> None:
-    window = Window((3, 3), padding=(1, 1))
+    window = SlidingWindow((3, 3), padding=(1, 1))
     engine = OpenCLEngine(opencl.info, 4 << 20)
     w = put(engine, normal(2, 3, 3, 3, 3))
 
@@ -194,24 +202,28 @@ def test_invalid_shapes_are_rejected(engine: Engine) -> None:
     w = engine.empty((4, 3, 3, 3))
     out = engine.empty((2, 4, 6, 6))
     with pytest.raises(KernelError, match=r"expected shape \[2, 4, 8, 8\]"):
-        engine.convolve(x, w, out, Window((3, 3), padding=(1, 1)))
+        engine.convolve(x, w, out, SlidingWindow((3, 3), padding=(1, 1)))
     with pytest.raises(KernelError, match=r"expected x\[B,C,H,W\]"):
-        engine.convolve(x, w, engine.empty((2, 4)), Window((3, 3)))
+        engine.convolve(x, w, engine.empty((2, 4)), SlidingWindow((3, 3)))
     with pytest.raises(KernelError, match=r"expected shape \[4\]"):
-        engine.convolve(x, w, out, Window((3, 3)), Epilogue(engine.empty((3,))))
+        engine.convolve(x, w, out, SlidingWindow((3, 3)), Epilogue(engine.empty((3,))))
     with pytest.raises(KernelError, match=r"expected shape \[4\]"):
-        engine.convolve_backward_filter(x, out, w, Window((3, 3)), grad_bias=engine.empty((3,)))
+        engine.convolve_backward_filter(
+            x, out, w, SlidingWindow((3, 3)), grad_bias=engine.empty((3,))
+        )
     with pytest.raises(KernelError, match="larger than the input"):
-        engine.convolve_backward_filter(x, out, w, Window((9, 3)))
+        engine.convolve_backward_filter(x, out, w, SlidingWindow((9, 3)))
     with pytest.raises(KernelError, match="float32"):
-        engine.convolve_backward_data(out, w, engine.empty((2, 3, 8, 8), np.int32), Window((3, 3)))
+        engine.convolve_backward_data(
+            out, w, engine.empty((2, 3, 8, 8), np.int32), SlidingWindow((3, 3))
+        )
 
 
 def test_unsupported_epilogue_is_rejected(engine: Engine) -> None:
     x = engine.empty((2, 3, 8, 8))
     w = engine.empty((4, 3, 3, 3))
     out = engine.empty((2, 4, 6, 6))
-    window = Window((3, 3))
+    window = SlidingWindow((3, 3))
     bias = engine.empty((4,))
     with pytest.raises(KernelError, match="convolve: .* derivative"):
         engine.convolve(x, w, out, window, Epilogue(derivative=("tanh", out)))

@@ -10,7 +10,7 @@ import pytest
 from paramserver_kernels.device.discovery import devices
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.interface import Engine
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.opencl.engine import OpenCLEngine
 from paramserver_kernels.ops import (
     activations,
@@ -136,10 +136,10 @@ def run_reductions(engine: Engine, make: Callable[..., Array]) -> list[Array]:
 def run_images(engine: Engine, make: Callable[..., Array]) -> list[Array]:
     results = []
     for planes, filters, window in (
-        (MANY_PLANES, 88, Window((3, 3), padding=(1, 1))),
-        (MANY_PLANES, 88, Window((3, 2), (2, 1), (1, 1))),
-        (PLANES, 10, Window((3, 3))),
-        (PLANES, 10, Window((3, 2), (2, 1), (1, 1))),
+        (MANY_PLANES, 88, SlidingWindow((3, 3), padding=(1, 1))),
+        (MANY_PLANES, 88, SlidingWindow((3, 2), (2, 1), (1, 1))),
+        (PLANES, 10, SlidingWindow((3, 3))),
+        (PLANES, 10, SlidingWindow((3, 2), (2, 1), (1, 1))),
     ):
         x = put(engine, normal(1, *planes))
         weights = put(engine, normal(2, filters, planes[1], *window.size))
@@ -153,7 +153,7 @@ def run_images(engine: Engine, make: Callable[..., Array]) -> list[Array]:
         engine.convolve_backward_data(grad_output, weights, grad_x, window)
         engine.convolve_backward_filter(x, grad_output, grad_weights, window, grad_bias=grad_bias)
         results += [out, grad_x, grad_weights, grad_bias]
-    halves = Window((2, 2), (2, 2))
+    halves = SlidingWindow((2, 2), (2, 2))
     fewer = (*PLANES[:2], *(side // 2 for side in PLANES[2:]))
     for kind in KINDS:
         out = make(*fewer)

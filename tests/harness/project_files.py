@@ -14,7 +14,7 @@ from typing import Any
 from nodes.frameworks.driver.project import DriverProject
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
-from nodes.frameworks.project.messages import ReturnFiles, Term
+from nodes.frameworks.project.messages import MainWorkerTerm, ReturnFiles
 from nodes.frameworks.project.outputs import Baseline, Outputs
 from nodes.frameworks.project.service import ProjectService
 from nodes.frameworks.project.snapshot import ProjectSnapshot
@@ -88,7 +88,9 @@ class Run:
 
     async def main_worker(self, host: str, generation: int = 1) -> tuple[Outputs, Path]:
         copy = await self.copy_to(host)
-        outputs = Outputs(copy, self.client, Baseline(term=Term(host, 1, generation), stamps={}))
+        outputs = Outputs(
+            copy, self.client, Baseline(term=MainWorkerTerm(host, 1, generation), stamps={})
+        )
         await outputs.take_over(self.snapshot.manifest, time.time_ns(), 60)
         return outputs, Path(copy.locate(str(self.project)))
 

@@ -120,14 +120,14 @@ class _Worker(LocalGroup):
         total = collective.next()
         assert isinstance(total, Total)
         self._places.append(place)
-        joiners = [k for k, v in threads.joins.items() if v == (place, self._places.count(place))]
-        self.members = [*total.workers, *joiners]
-        for name in joiners if self.is_main else ():
+        newcomers = [k for k, v in threads.joins.items() if v == (place, self._places.count(place))]
+        self.members = [*total.workers, *newcomers]
+        for name in newcomers if self.is_main else ():
             save(threads.directory / name)
-            joiner = threads.workers[name]
-            joiner.members = self.members
-            joiner._number = self._number
-            joiner._places = list(self._places)
+            newcomer = threads.workers[name]
+            newcomer.members = self.members
+            newcomer._number = self._number
+            newcomer._places = list(self._places)
             threads.live.append(name)
 
     def begin(

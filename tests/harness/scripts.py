@@ -36,7 +36,7 @@ def train(directory: Path, *arguments: str) -> dict[str, Any]:
 def train_with_faults(
     directory: Path, script: Path, *arguments: str, kills_itself: bool = False
 ) -> dict[str, Any]:
-    """Train on three workers through a worker's and a shard's death, a late joiner and a resume.
+    """Train on three workers through a worker's and a shard's death, a newcomer and a resume.
 
     The script must train for 50 steps of 4 microbatches, and call `tests.harness.gate.gate` in each
     step before its loop over the microbatches. With ``kills_itself``, the script has one of its

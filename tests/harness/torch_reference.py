@@ -140,7 +140,7 @@ def _forward(
             return {"add": stacked.sum, "average": stacked.mean, "multiply": stacked.prod}[kind](0)
         case merging.Concatenate():
             return torch.cat(inputs, layer.axis + 1)
-        case merging.Slice():
+        case merging.SliceLayer():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
         case merging.Transpose():
             return x.transpose(1, 2)

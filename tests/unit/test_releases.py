@@ -16,9 +16,9 @@ import paramserver
 from nodes.builtin.data import load_dataset
 from nodes.builtin.data.following.file_log import FileLog
 from nodes.builtin.driver.resume import check_same_data, recipe_of
-from nodes.builtin.search.journal import Journal
+from nodes.builtin.search.journal import SearchJournal
 from nodes.frameworks.state.framework import NUMPY
-from nodes.frameworks.state.script import Snapshot
+from nodes.frameworks.state.script import OpenState
 from nodes.run.driver.resume import latest
 from paramserver.checkpoint import (
     VersionReader,
@@ -171,14 +171,14 @@ READERS: dict[str, tuple[str, str, Callable[[Path], object]]] = {
     ),
     "versions": ("follow", MANIFESTS, lambda home: VersionReader(home / "out").list()),
     "collector": ("follow", MANIFESTS, lambda home: open_log(home / "out").collect(2)),
-    "script state": ("script", STATES, lambda home: Snapshot(last(home, STATES), NUMPY).loop),
+    "script state": ("script", STATES, lambda home: OpenState(last(home, STATES), NUMPY).loop),
     "file log": ("follow", "out/file-log/*.json", load_file_log),
     "rollback": (
         "follow",
         "out/checkpoints/rollback-request.json",
         lambda home: request_rollback(open_log(home / "out").directory, 3, ["day-5.csv"]),
     ),
-    "search": ("search", "out/search.jsonl", lambda home: Journal(home / "out").read()),
+    "search": ("search", "out/search.jsonl", lambda home: SearchJournal(home / "out").read()),
     "marker": ("tables", f"storage/{MARKER}", lambda home: init_storage(home / "storage")),
     "map": ("tables", "storage/local/map.json", lambda home: read_saved_map(storage(home))),
     "shard": ("tables", "storage/local/shards/*.json", lambda home: list_holders(storage(home))),

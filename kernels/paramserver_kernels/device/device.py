@@ -58,7 +58,7 @@ def define(values: Mapping[str, int | str]) -> str:
     return "".join(f"#undef {name}\n#define {name} {value}\n" for name, value in values.items())
 
 
-class Launch(NamedTuple):
+class KernelLaunch(NamedTuple):
     """A recorded kernel launch with its arguments already set."""
 
     kernel: Any
@@ -106,7 +106,7 @@ class DeviceContext:
         self._transfers: transfer_queue.TransferQueue | None = None
         self._retired: list[np.ndarray] = []
         self.last_event: Any = None
-        self.recorded: list[Launch] | None = None
+        self.recorded: list[KernelLaunch] | None = None
         match = [
             device
             for candidate, device in enumerate_devices()

@@ -7,7 +7,7 @@ import numpy as np
 from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 
@@ -135,7 +135,7 @@ def check_matmul(
 
 
 def check_convolution(
-    x: Array, weights: Array, out: Array, window: Window, epilogue: Epilogue[Array]
+    x: Array, weights: Array, out: Array, window: SlidingWindow, epilogue: Epilogue[Array]
 ) -> None:
     """Raise KernelError unless the arguments of a convolution have consistent shapes.
 

@@ -11,7 +11,7 @@ from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
     LayoutCache,
-    Workspace,
+    ScratchBuffer,
     warm_up,
 )
 
@@ -36,7 +36,7 @@ class CpuConvolution(ConvolutionKernels):
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
         self._layouts = LayoutCache(device, GROUP_SIZE)
-        self._x, self._grad_output, self._transposed = (Workspace(device) for _ in range(3))
+        self._x, self._grad_output, self._transposed = (ScratchBuffer(device) for _ in range(3))
         with device.build_lock([source("common.cl", "pad.cl", "convolution.cl")]):
             self._build()
             warm_up(device, self.forward, self.backward_data, self.backward_filter)

@@ -12,7 +12,7 @@ from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
     LayoutCache,
-    Workspace,
+    ScratchBuffer,
 )
 
 GROUP_TILE = 64
@@ -28,8 +28,8 @@ class GpuConvolution(ConvolutionKernels):
 
     def __init__(self, device: DeviceContext) -> None:
         self._layouts = LayoutCache(device, 1)
-        self._x = Workspace(device)
-        self._partials = Workspace(device)
+        self._x = ScratchBuffer(device)
+        self._partials = ScratchBuffer(device)
         types = (*_BUFFER * 4, None, None, *(np.int32,) * 23)
         texts = [
             define({"PASS": index}) + source("common.cl", "convolution_local.cl")

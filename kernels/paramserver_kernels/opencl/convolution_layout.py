@@ -8,7 +8,7 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 
@@ -87,7 +87,7 @@ class LayoutCache:
         return buffer
 
 
-class Workspace:
+class ScratchBuffer:
     """A scratch buffer that grows to the largest size requested."""
 
     def __init__(self, device: DeviceContext) -> None:
@@ -118,7 +118,7 @@ class ConvolutionKernels(Protocol):
 
 def warm_up(device: DeviceContext, *passes: Callable[[Convolution[BufferRef]], None]) -> None:
     """Run each pass on a convolution of one element, since many drivers compile on the first launch."""
-    shape = ConvolutionShape(1, 1, (1, 1), 1, Window((1, 1)))
+    shape = ConvolutionShape(1, 1, (1, 1), 1, SlidingWindow((1, 1)))
     x, weights, y = ((device.buffer(64), 0) for _ in range(3))
     with device.recording_paused():
         for enqueue in passes:

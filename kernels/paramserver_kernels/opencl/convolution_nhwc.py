@@ -8,8 +8,8 @@ import numpy as np
 from paramserver_kernels.device.device import BufferRef, DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.convolution import Convolution, ConvolutionShape
-from paramserver_kernels.engine.window import Window
-from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, Workspace, warm_up
+from paramserver_kernels.engine.window import SlidingWindow
+from paramserver_kernels.opencl.convolution_layout import ConvolutionKernels, ScratchBuffer, warm_up
 
 TILE_ROWS_BY_WIDTH = {8: 12, 16: 12, 24: 12, 32: 12, 40: 8, 48: 8, 56: 6, 64: 6}
 """The number of rows in the register tile, for each tile width.
@@ -48,9 +48,9 @@ class NhwcConvolution(ConvolutionKernels):
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self._packed = Workspace(device)
-        self._sums = Workspace(device)
-        self._workspace = Workspace(device)
+        self._packed = ScratchBuffer(device)
+        self._sums = ScratchBuffer(device)
+        self._workspace = ScratchBuffer(device)
         ints = (np.int32,)
         at = (None, np.uint64)
         shared = (np.uint64, np.int32)
@@ -121,7 +121,9 @@ class NhwcConvolution(ConvolutionKernels):
         args[:6] = grad_output[1], out[1], 0, y[1], size, grad_size
         args[7:12] = epilogue.codes[1], shape.batch, lanes, 0, per_thread
         buffers = (grad_output[0], packed, out[0], y[0], workspace)
-        pointwise = ConvolutionShape(shape.batch, shape.filters, (oh, ow), run, Window((1, 1)))
+        pointwise = ConvolutionShape(
+            shape.batch, shape.filters, (oh, ow), run, SlidingWindow((1, 1))
+        )
         vectors = (vector, _pack_shape(pointwise, lanes))
         self._kernels["backward_data_nhwc"](grid, (1, 1), *buffers, args, *vectors)
 
@@ -245,7 +247,7 @@ def strip_layout(shape: ConvolutionShape) -> tuple[int, int, int]:
     return rows, -(-oh // rows), _round_up_16(((rows - 1) * window.stride[0] + span) * row + 16)
 
 
-def _contiguous_taps(window: Window) -> int:
+def _contiguous_taps(window: SlidingWindow) -> int:
     """Return how many adjacent positions of a filter row read contiguous memory in the NHWC layout."""
     return window.size[1] if window.dilation[1] == 1 else 1
 

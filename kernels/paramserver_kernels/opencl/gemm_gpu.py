@@ -22,7 +22,7 @@ from paramserver_kernels.device.device import DeviceContext, define, source
 from paramserver_kernels.device.kernel import Kernel
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.operation import ITEM_PER_THREAD
-from paramserver_kernels.opencl.convolution_layout import Workspace
+from paramserver_kernels.opencl.convolution_layout import ScratchBuffer
 
 GROUP_SIDE = 16
 """A work-group has this many rows and columns of work-items, and loads this many steps of K at once."""
@@ -80,7 +80,7 @@ class GpuGemm:
 
     def __init__(self, device: DeviceContext) -> None:
         self._device = device
-        self._partials = Workspace(device)
+        self._partials = ScratchBuffer(device)
         self._kernels: dict[tuple[GemmLayout, int], tuple[Kernel, Kernel]] = {}
 
     def __call__(self, layout: GemmLayout, buffers: Sequence[Any], scalars: np.ndarray) -> None:

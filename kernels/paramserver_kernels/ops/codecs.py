@@ -55,7 +55,7 @@ _LARGEST = 0x7F7F
 _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 
-class Layout(NamedTuple):
+class CodecLayout(NamedTuple):
     """How a codec divides a vector into blocks, and how large the payload is.
 
     Attributes:
@@ -78,20 +78,20 @@ class Codec:
     name: CodecName
     density: float = 1.0
 
-    def layout(self, length: int) -> Layout:
+    def layout(self, length: int) -> CodecLayout:
         """Return the layout of a vector of ``length`` values. ``length`` must be positive."""
         if self.name == "top_k":
             blocks = -(-length // TOP_K_BLOCK)
             block = -(-length // blocks)
             kept = math.ceil(self.density * block)
-            return Layout(blocks, block, kept, blocks * kept)
+            return CodecLayout(blocks, block, kept, blocks * kept)
         bits, block = _QUANTIZERS.get(self.name, (16, 16))
         blocks = -(-length // block)
         scales = 0 if self.name == "bf16" else -(-blocks // 2)
-        return Layout(blocks, block, block, scales + blocks * block * bits // 32)
+        return CodecLayout(blocks, block, block, scales + blocks * block * bits // 32)
 
 
-class Launcher(Protocol):
+class KernelRunner(Protocol):
     """A function that runs an operation's kernel on host arrays and waits for the result."""
 
     def __call__(
@@ -111,7 +111,7 @@ class Launcher(Protocol):
 
 
 def encode(
-    launch: Launcher | None,
+    launch: KernelRunner | None,
     codec: Codec,
     values: np.ndarray,
     payload: np.ndarray,
@@ -125,7 +125,7 @@ def encode(
         launch: The function that runs the kernel on a device, or None to use the NumPy reference.
         codec: The encoding.
         values: float32 [N].
-        payload: Receives the encoding, uint32 [`Layout.words`].
+        payload: Receives the encoding, uint32 [`CodecLayout.words`].
         base: If given, it is subtracted from the values before they are encoded.
         residual: If given, it is added to the values before they are encoded, and is then overwritten
             with the encoding error (error feedback). It cannot be combined with `base`.
@@ -147,7 +147,7 @@ def encode(
 
 
 def decode(
-    launch: Launcher | None,
+    launch: KernelRunner | None,
     codec: Codec,
     payload: np.ndarray,
     out: np.ndarray,
@@ -177,7 +177,7 @@ def decode(
 
 def _check_shapes(
     op_name: str, codec: Codec, payload: np.ndarray, first: np.ndarray, *others: np.ndarray | None
-) -> Layout:
+) -> CodecLayout:
     def fits(array: np.ndarray, size: int, dtype: type[np.generic]) -> bool:
         return array.shape == (size,) and array.dtype == dtype and array.flags.c_contiguous
 
@@ -190,7 +190,7 @@ def _check_shapes(
     return layout
 
 
-def _check_finite(codec: Codec, payload: np.ndarray, layout: Layout) -> None:
+def _check_finite(codec: Codec, payload: np.ndarray, layout: CodecLayout) -> None:
     """Raise `NotFinite` if decoding the payload could produce NaN or infinity.
 
     For int8 and int4, each block's scale must stay finite when multiplied by the largest integer.
@@ -208,12 +208,12 @@ def _check_finite(codec: Codec, payload: np.ndarray, layout: Layout) -> None:
 
 
 def _run(
-    launch: Launcher | None,
+    launch: KernelRunner | None,
     operation: Operation,
     inputs: Sequence[np.ndarray | None],
     outputs: Sequence[np.ndarray | None],
     length: int,
-    layout: Layout,
+    layout: CodecLayout,
 ) -> None:
     scalars = (length, layout.block, layout.kept)
     if launch is not None:
@@ -261,13 +261,13 @@ def _to_bfloat16(values: np.ndarray) -> np.ndarray:
     return bits
 
 
-def _pack_bf16(total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout) -> None:
+def _pack_bf16(total: np.ndarray, payload: np.ndarray, rows: slice, layout: CodecLayout) -> None:
     bits = _to_bfloat16(total)
     payload.view(np.uint16).reshape(-1, layout.block)[rows] = bits >> 16
     total -= bits.view(np.float32)
 
 
-def _unpack_bf16(payload: np.ndarray, rows: slice, layout: Layout) -> np.ndarray:
+def _unpack_bf16(payload: np.ndarray, rows: slice, layout: CodecLayout) -> np.ndarray:
     return _from_bfloat16(payload.view(np.uint16).reshape(-1, layout.block)[rows])
 
 
@@ -278,7 +278,7 @@ def _scales_and_codes(payload: np.ndarray, blocks: int) -> tuple[np.ndarray, np.
 
 
 def _quantize(
-    bits: int, total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout
+    bits: int, total: np.ndarray, payload: np.ndarray, rows: slice, layout: CodecLayout
 ) -> None:
     limit = 1 << bits - 1
     shift = bits - 1 << 7
@@ -302,7 +302,7 @@ def _quantize(
     total -= levels
 
 
-def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: Layout) -> np.ndarray:
+def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: CodecLayout) -> np.ndarray:
     halves, codes = (part[rows] for part in _scales_and_codes(payload, layout.blocks))
     scales = _from_bfloat16(halves)
     if bits == 4:  # shifting a code into a byte's upper half keeps its sign but scales it by 16
@@ -314,7 +314,7 @@ def _dequantize(bits: int, payload: np.ndarray, rows: slice, layout: Layout) -> 
     return levels
 
 
-def _pack_top_k(total: np.ndarray, payload: np.ndarray, rows: slice, layout: Layout) -> None:
+def _pack_top_k(total: np.ndarray, payload: np.ndarray, rows: slice, layout: CodecLayout) -> None:
     bits = _to_bfloat16(total)
     keys = bits & 0x7FFF0000
     keys |= 0xFFFF - np.arange(layout.block, dtype=np.uint32)  # unique, so ties are decided
@@ -327,7 +327,7 @@ def _pack_top_k(total: np.ndarray, payload: np.ndarray, rows: slice, layout: Lay
 
 
 def encode_reference(
-    pack: Callable[[np.ndarray, np.ndarray, slice, Layout], None],
+    pack: Callable[[np.ndarray, np.ndarray, slice, CodecLayout], None],
     values: np.ndarray,
     base: np.ndarray | None,
     residual: np.ndarray | None,
@@ -341,7 +341,7 @@ def encode_reference(
 
     ``pack`` writes a range of blocks to the payload, and replaces their values with the encoding error.
     """
-    layout = Layout(-(-length // block), block, kept, len(payload))
+    layout = CodecLayout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         padded = np.empty((rows.stop - rows.start) * block, np.float32)
         total = padded[: span.stop - span.start]
@@ -358,7 +358,7 @@ def encode_reference(
 
 
 def decode_reference(
-    unpack: Callable[[np.ndarray, slice, Layout], np.ndarray],
+    unpack: Callable[[np.ndarray, slice, CodecLayout], np.ndarray],
     payload: np.ndarray,
     base: np.ndarray | None,
     out: np.ndarray,
@@ -370,7 +370,7 @@ def decode_reference(
 
     ``unpack`` is the format's function that returns the decoded values of a range of blocks.
     """
-    layout = Layout(-(-length // block), block, kept, len(payload))
+    layout = CodecLayout(-(-length // block), block, kept, len(payload))
     for rows, span in _pieces(length, block):
         decoded = unpack(payload, rows, layout).reshape(-1)[: span.stop - span.start]
         if base is None:

@@ -14,7 +14,7 @@ from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.checks import check_arrays, check_float32, check_shapes
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.operation import TEAM_PER_ROW, Operation
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.errors import KernelError
 
 GRAIN = 4096
@@ -22,7 +22,7 @@ GRAIN = 4096
 
 
 def grouped_convolve(
-    engine: Engine, x: Array, weights: Array, bias: Array, out: Array, window: Window
+    engine: Engine, x: Array, weights: Array, bias: Array, out: Array, window: SlidingWindow
 ) -> None:
     """Compute the convolution of `x` plus `bias[F]`."""
     check_arrays("grouped_convolve", (bias, weights.shape[:1]))
@@ -30,14 +30,14 @@ def grouped_convolve(
 
 
 def grouped_convolve_backward_data(
-    engine: Engine, grad_output: Array, weights: Array, out: Array, window: Window
+    engine: Engine, grad_output: Array, weights: Array, out: Array, window: SlidingWindow
 ) -> None:
     """Compute the gradient with respect to the input into out[B,C,H,W]."""
     _run(engine, BACKWARD_DATA, (grad_output, weights, out), (out, weights, grad_output), window)
 
 
 def grouped_convolve_backward_filter(
-    engine: Engine, x: Array, grad_output: Array, out: Array, window: Window
+    engine: Engine, x: Array, grad_output: Array, out: Array, window: SlidingWindow
 ) -> None:
     """Compute the gradient with respect to the weights into `out`, in a fixed order."""
     _run(engine, BACKWARD_FILTER, (x, grad_output, out), (x, out, grad_output), window)
@@ -48,7 +48,7 @@ def _run(
     operation: Operation,
     arrays: tuple[Array, ...],
     roles: tuple[Array, Array, Array],
-    window: Window,
+    window: SlidingWindow,
 ) -> None:
     """Validate the shapes of a grouped convolution, and enqueue one of its passes.
 

@@ -9,7 +9,7 @@ import numpy as np
 from paramserver_kernels.engine.activations import get_activation
 from paramserver_kernels.engine.arrays import GemmLayout
 from paramserver_kernels.engine.epilogue import NO_EPILOGUE, Epilogue
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 
 MAX_PATCH_ELEMENTS = 1 << 22
 """Maximum number of im2col elements that a convolution materializes at a time."""
@@ -38,7 +38,7 @@ def convolve(
     x: np.ndarray,
     weights: np.ndarray,
     out: np.ndarray,
-    window: Window,
+    window: SlidingWindow,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
     """Compute `out[B,F,OH,OW] = epilogue(conv2d(x, weights))`."""
@@ -57,7 +57,7 @@ def convolve_backward_data(
     grad_output: np.ndarray,
     weights: np.ndarray,
     out: np.ndarray,
-    window: Window,
+    window: SlidingWindow,
     epilogue: Epilogue[np.ndarray] = NO_EPILOGUE,
 ) -> None:
     """Compute a convolution's gradient with respect to its input into `out[B,C,H,W]`."""
@@ -78,7 +78,7 @@ def convolve_backward_filter(
     x: np.ndarray,
     grad_output: np.ndarray,
     out: np.ndarray,
-    window: Window,
+    window: SlidingWindow,
     *,
     grad_bias: np.ndarray | None = None,
 ) -> None:
@@ -97,11 +97,11 @@ def _apply_epilogue(out: np.ndarray, epilogue: Epilogue[np.ndarray]) -> None:
         get_activation(name).backward(out, y)
 
 
-def _padded(x: np.ndarray, window: Window) -> np.ndarray:
+def _padded(x: np.ndarray, window: SlidingWindow) -> np.ndarray:
     return np.pad(x, ((0, 0), (0, 0), *((pad, pad) for pad in window.padding)))
 
 
-def _patches(padded: np.ndarray, window: Window) -> np.ndarray:
+def _patches(padded: np.ndarray, window: SlidingWindow) -> np.ndarray:
     """Return a writable im2col view [B,C,OH,OW,h,w] of the input patch at each output position."""
     spans = [
         (size - 1) * dilation + 1

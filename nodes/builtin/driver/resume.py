@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data import Dataset
-from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.config import SOURCE_KEYS
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.schema import Schema
@@ -104,7 +104,7 @@ def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) ->
     fingerprint = dataset.fingerprint()
     if before == fingerprint:
         return
-    stored = Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
+    stored = DatasetManifest.from_bytes(checkpoint.read(MODEL_INFO_FILE))
     if _comparable(stored) != _comparable(dataset.manifest):
         raise BadCheckpoint(
             f"checkpoint {checkpoint.directory}: {recipe.data.path or dataset.name} has changed, or "
@@ -113,7 +113,7 @@ def check_same_data(checkpoint: Checkpoint, recipe: Recipe, dataset: Dataset) ->
         )
 
 
-def _comparable(manifest: Manifest) -> bytes:
+def _comparable(manifest: DatasetManifest) -> bytes:
     """Return a dataset's manifest as this release would write it, without the notes for the user.
 
     A fingerprint is the hash of a manifest's text. The same rows therefore get another fingerprint from
@@ -130,7 +130,7 @@ def _comparable(manifest: Manifest) -> bytes:
 
 
 def _schema(checkpoint: Checkpoint) -> Schema:
-    return Manifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
+    return DatasetManifest.from_bytes(checkpoint.read(MODEL_INFO_FILE)).data_schema
 
 
 def inherited_schema(checkpoint: Checkpoint) -> Pretrained | None:

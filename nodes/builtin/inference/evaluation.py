@@ -24,7 +24,7 @@ from nodes.builtin.inference.inputs import InputBatch, InputBatches, open_inputs
 from nodes.builtin.inference.metric_state import MetricState, compute_state, merge_states
 from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.inference.trained import TrainedModel
-from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, ForwardPass
 from nodes.errors import DataError, InvalidRow
 from nodes.run import ARRAYS_FILE, SAVED_DATA_FILES
 from paramserver.base import Doubles, Floats, echo, open_file, pluralize, suppress_echo
@@ -180,7 +180,7 @@ def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[In
 
 
 @contextlib.contextmanager
-def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[Forward | None, str]]:
+def open_forward(select: str, trained: TrainedModel) -> Iterator[tuple[ForwardPass | None, str]]:
     """Open the device `select`, and yield the forward pass of `trained` on it and the device's name.
 
     The forward pass is None for NumPy, which is the model's default.

@@ -32,7 +32,7 @@ from nodes.builtin.models.file import (
     parse_model,
     write_model,
 )
-from nodes.builtin.models.forward import Forward, HostForward, RowTable
+from nodes.builtin.models.forward import ForwardPass, HostForward, RowTable
 from nodes.builtin.models.model import Model
 from nodes.errors import DataError, ModelError, NoSuchObject
 from paramserver.base import Doubles, Floats, join_first, pluralize
@@ -369,7 +369,7 @@ class TrainedModel:
             )
 
     def compute_outputs(
-        self, x: Inputs, forward: Forward | None = None, counts: ValueCounts | None = None
+        self, x: Inputs, forward: ForwardPass | None = None, counts: ValueCounts | None = None
     ) -> Doubles:
         """Compute the logits, or the regression values in their original units.
 
@@ -391,7 +391,7 @@ class TrainedModel:
     def iter_outputs(
         self,
         x: Inputs,
-        forward: Forward | None = None,
+        forward: ForwardPass | None = None,
         *,
         sql: str | None = None,
         counts: ValueCounts | None = None,
@@ -404,7 +404,7 @@ class TrainedModel:
                 yield outputs
 
     def run_batches(
-        self, inputs: InputBatches, forward: Forward | None = None
+        self, inputs: InputBatches, forward: ForwardPass | None = None
     ) -> Iterator[tuple[Doubles, InputBatch]]:
         """Run the model on each batch of preprocessed ``inputs``; yield its outputs and the batch."""
         start = 0
@@ -483,7 +483,7 @@ class TrainedModel:
     def run_preprocessed(
         self,
         features: Floats,
-        forward: Forward | None = None,
+        forward: ForwardPass | None = None,
         first_row: int = 0,
         *,
         ids: IdBatch | None = None,

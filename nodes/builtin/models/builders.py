@@ -25,7 +25,7 @@ from nodes.builtin.models.layers.merging import (
     Concatenate,
     Distance,
     ElementwiseMerge,
-    Slice,
+    SliceLayer,
     Transpose,
     UnitNorm,
 )
@@ -314,7 +314,7 @@ def _recurrent(scope: LayerScope, config: LayerConfig) -> VertexRef:
         ]
         source = add(_with_options(config, layer), *sources)
         if config.return_sequences is False:
-            last = add(Slice(source.shape, 0, steps - 1, steps), source, part="last")
+            last = add(SliceLayer(source.shape, 0, steps - 1, steps), source, part="last")
             return VertexRef(last.vertex, (units,))
         return add(Reverse(source.shape, 0), source, part="flip_output") if reverse else source
 
@@ -379,7 +379,7 @@ def _slice(scope: LayerScope, config: LayerConfig) -> VertexRef:
         raise scope.error(
             f"slice [{start}, {stop}) of axis {axis} is invalid for shape {list(source.shape)}"
         )
-    return scope.add(Slice(source.shape, axis, start, stop), source)
+    return scope.add(SliceLayer(source.shape, axis, start, stop), source)
 
 
 def _stack(scope: LayerScope, config: LayerConfig) -> VertexRef:
@@ -394,7 +394,7 @@ def _unstack(scope: LayerScope, config: LayerConfig) -> VertexRef:
     index = config.index or 0
     if len(source.shape) < 2 or index >= source.shape[0]:
         raise scope.error(f"unstack index {index} is invalid for shape {list(source.shape)}")
-    selected = scope.add(Slice(source.shape, 0, index, index + 1), source)
+    selected = scope.add(SliceLayer(source.shape, 0, index, index + 1), source)
     return VertexRef(selected.vertex, source.shape[1:])
 
 

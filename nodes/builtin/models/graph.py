@@ -18,7 +18,7 @@ from nodes.builtin.data.schema import IdSchema
 from nodes.builtin.models.config import Loss
 from nodes.builtin.models.layer_config import SPARSE_TYPES, LayerConfig
 from nodes.builtin.models.layers.interface import BaseLayer, Shape
-from nodes.builtin.models.layers.merging import Slice
+from nodes.builtin.models.layers.merging import SliceLayer
 from nodes.builtin.models.layers.wrappers import time_distributed
 from nodes.errors import ModelError
 from paramserver_kernels.errors import KernelError
@@ -93,7 +93,10 @@ def feature_indices(vertices: Sequence[Vertex], source: VertexRef) -> npt.NDArra
         return np.arange(source.size)
     layer = vertices[source.vertex].layer
     sources = vertices[source.vertex].sources
-    if not isinstance(layer, Slice) or (indices := feature_indices(vertices, sources[0])) is None:
+    if (
+        not isinstance(layer, SliceLayer)
+        or (indices := feature_indices(vertices, sources[0])) is None
+    ):
         return None
     return indices.reshape(layer.inputs).take(range(layer.start, layer.stop), layer.axis).ravel()
 

@@ -33,7 +33,7 @@ from nodes.builtin.models.graph import (
 )
 from nodes.builtin.models.initialization import initialize
 from nodes.builtin.models.layers.interface import BaseLayer, Shape, Weight
-from nodes.builtin.models.layers.merging import Slice
+from nodes.builtin.models.layers.merging import SliceLayer
 from nodes.builtin.models.layers.sparse import SparseLayer
 from nodes.errors import ModelError
 from paramserver.base import Floats
@@ -343,7 +343,7 @@ class Model:
         sources = {}
         start = 0
         for (name, shape), size in zip(self.config.inputs.items(), sizes, strict=True):
-            part = Slice((self.inputs,), 0, start, start + size)
+            part = SliceLayer((self.inputs,), 0, start, start + size)
             data = VertexRef(INPUT_VERTEX, (self.inputs,))
             builder.vertices.append(
                 Vertex(name, "slice", part, (data,), frozen=False, layer_index=0)

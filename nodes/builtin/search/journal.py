@@ -21,7 +21,7 @@ JOURNAL_FILE = "search.jsonl"
 _RECORD = TypeAdapter[Settings | Trial](Settings | Trial)
 
 
-class Journal:
+class SearchJournal:
     """The journal in a search's directory, which the caller has locked.
 
     Attributes:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from nodes.builtin.search.attempt import Attempt, delete_weights, place, trial_directory
 from nodes.builtin.search.display import Display
-from nodes.builtin.search.journal import Journal
+from nodes.builtin.search.journal import SearchJournal
 from nodes.builtin.search.records import Settings, Trial, ranked
 from nodes.builtin.search.study import Study
 from nodes.builtin.search.variants import TrialRecipes
@@ -47,7 +47,7 @@ class SearchRunner:
 
     settings: Settings
     variants: TrialRecipes
-    journal: Journal
+    journal: SearchJournal
     display: Display
     parallel: int
     on_start: Callable[[], None]

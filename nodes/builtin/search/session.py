@@ -14,7 +14,7 @@ from nodes.builtin.models.file import MODEL_FILE
 from nodes.builtin.recipe.config import Recipe
 from nodes.builtin.search.attempt import TRIALS_DIR, trial_directory
 from nodes.builtin.search.display import Display
-from nodes.builtin.search.journal import JOURNAL_FILE, Journal
+from nodes.builtin.search.journal import JOURNAL_FILE, SearchJournal
 from nodes.builtin.search.plot import draw_plot
 from nodes.builtin.search.ranking import EPOCH_METRICS, find_idle_keys
 from nodes.builtin.search.records import Settings, Trial, choose_sampler, ranked
@@ -90,7 +90,7 @@ class SearchSession:
         self._parallel = parallel
         self.signals: list[signal.Signals] = []
         self.lock = RunDirectory(self.directory, resuming=resume is not None)
-        self._journal = Journal(self.directory)
+        self._journal = SearchJournal(self.directory)
         self._prepared: tuple[Settings, TrialRecipes] | None = None
 
     def check_unused(self) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from nodes.frameworks.check.journal import JournalEntry, Kind
+from nodes.frameworks.check.journal import CheckEvent, Kind
 from nodes.frameworks.check.noise import (
     Agreement,
     TensorSummary,
@@ -77,14 +77,14 @@ class Observation:
         restarts: How often the run has returned to a checkpoint by itself.
     """
 
-    records: Sequence[JournalEntry] = ()
+    records: Sequence[CheckEvent] = ()
     weights: Mapping[str, TensorSummary] = field(default_factory=dict)
     files: Mapping[str, Content] = field(default_factory=dict)
     error: str | None = None
     exit_code: int = 0
     restarts: int = 0
 
-    def select(self, *kinds: Kind) -> list[JournalEntry]:
+    def select(self, *kinds: Kind) -> list[CheckEvent]:
         """Return the records of the given kinds, in order."""
         return [record for record in self.records if record.kind in kinds]
 

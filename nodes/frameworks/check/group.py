@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Literal
 
 from nodes.frameworks.check import determinism
-from nodes.frameworks.check.journal import VARIABLE, JournalEntry, Kind, RehearsalJournal
+from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Kind, RehearsalJournal
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Place, SaveState, StepSummary
 from nodes.frameworks.messages import SETUP, ReportScript, ScriptDirective
@@ -128,7 +128,7 @@ class RehearsalGroup(ClusterGroup):
     # Recording
 
     def _record(self, kind: Kind, text: str = "", values: Mapping[str, float] = {}) -> None:
-        record = JournalEntry(
+        record = CheckEvent(
             kind, self._pid, self.step, self._epoch, self._phase, text, dict(values)
         )
         self._journal.append(record)
@@ -136,7 +136,7 @@ class RehearsalGroup(ClusterGroup):
     def _record_report(self, report: ReportScript, directive: ScriptDirective) -> None:
         for line in report.lines:
             if line.step != SETUP:
-                self._journal.append(JournalEntry("line", self._pid, line.step, text=line.text))
+                self._journal.append(CheckEvent("line", self._pid, line.step, text=line.text))
         if report.end is not None and report.end.is_out_of_memory:
             self._record("out_of_memory", report.end.error)
         elif report.end is not None and report.end.exit_code:
@@ -174,7 +174,7 @@ class RehearsalGroup(ClusterGroup):
     def report_metrics(self, metrics: Mapping[str, float]) -> None:
         """See `Group.report_metrics`."""
         super().report_metrics(metrics)
-        if self._replica.speaks:
+        if self._member.shows_output:
             self._record("metrics", values=metrics)
 
     # Faults

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from nodes.frameworks.check.comparison import Comparison, Finding, Observation
-from nodes.frameworks.check.journal import Fault, JournalEntry
+from nodes.frameworks.check.journal import CheckEvent, Fault
 from nodes.frameworks.check.noise import MAX_NOISE
 from paramserver.base import pluralize
 
@@ -189,7 +189,7 @@ def _members(run: Observation) -> set[int]:
 def _incidents(run: Observation) -> list[Finding]:
     """Return what the run itself has reported, without repetitions."""
 
-    def describe(record: JournalEntry) -> Finding:
+    def describe(record: CheckEvent) -> Finding:
         if record.kind == "warning":
             return Finding("warning", record.text)
         if record.kind == "undecided":

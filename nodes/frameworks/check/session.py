@@ -17,7 +17,7 @@ from pathlib import Path
 from nodes.frameworks.check import determinism, scenarios
 from nodes.frameworks.check.comparison import Comparison, Observation
 from nodes.frameworks.check.contents import read_content, read_weights
-from nodes.frameworks.check.journal import VARIABLE, Instructions, JournalEntry, RehearsalJournal
+from nodes.frameworks.check.journal import VARIABLE, CheckEvent, Instructions, RehearsalJournal
 from nodes.frameworks.check.scenarios import SCENARIOS, Scenario, ScenarioResult
 from nodes.frameworks.check.workspace import Workspace, absolute
 from nodes.frameworks.command import ScriptCommand
@@ -172,12 +172,12 @@ class CheckSession:
             draw_status("")
         for line in self._log(scenario):
             if line.startswith("warning: "):  # the driver's own, which no worker has recorded
-                journal.append(JournalEntry("warning", text=line.removeprefix("warning: ")))
+                journal.append(CheckEvent("warning", text=line.removeprefix("warning: ")))
         if journal.read("out_of_memory"):
             return Observation(journal.read(), error="a worker has run out of memory")
         if not journal.read("turned_away", "deferred", "failed"):  # a crash leaves no record
             for name, reason in result.turned_away.items():
-                journal.append(JournalEntry("undecided", text=f"{name} was given up: {reason}"))
+                journal.append(CheckEvent("undecided", text=f"{name} was given up: {reason}"))
         if result.status != "done":
             error = result.error or f"the run has stopped: {result.stopped_because}"
             return Observation(journal.read(), error=error, exit_code=result.exit_code)

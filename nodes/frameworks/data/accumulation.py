@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any
 
 from nodes.frameworks.data.batches import Part, StepExamples
-from nodes.frameworks.data.probes import Probe
+from nodes.frameworks.data.probes import BatchSummary
 from nodes.frameworks.data.sources import BatchSource
 
 
@@ -37,7 +37,7 @@ class JoinedBatches:
         assert stop <= batch.count
         return batch.load(Part(start, stop, seed))
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         """Summarize the first batch, with which workers check that they have the same data."""
         return self._batches[0].probe(seed)
 

@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple, Protocol
 
-from nodes.frameworks.data.probes import Probe, children, summarize
+from nodes.frameworks.data.probes import BatchSummary, children, summarize
 from nodes.frameworks.state import Framework, Generators
 from paramserver.errors import UserError
 
@@ -48,7 +48,7 @@ class StepExamples(Protocol):
             UserError: The batch cannot be split.
         """
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         """Return a summary of the batch, with which workers check that they have the same data.
 
         The batch is loaded with the random ``seed``, possibly several times.
@@ -79,7 +79,7 @@ class _Listed:
         self.count = len(batch.examples)
         self.checksum = self._probe.checksum or 0
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         return self._probe
 
     def load(self, part: Part) -> Any:
@@ -123,7 +123,7 @@ class _Collated:
         self._lengths = dict(_lengths(batch, "batch"))
         self.count = next((n for n in self._lengths.values() if isinstance(n, int)), 1)
 
-    def probe(self, seed: int) -> Probe:
+    def probe(self, seed: int) -> BatchSummary:
         return self._probe
 
     def load(self, part: Part) -> Any:

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from nodes.frameworks.data.batches import Part, StepExamples, split_batch
-from nodes.frameworks.data.probes import Probe
+from nodes.frameworks.data.probes import BatchSummary
 from nodes.frameworks.state import Framework, Generators, decode, encode, is_generator
 from paramserver.errors import UserError
 
@@ -68,7 +68,7 @@ class BatchSource:
         self._iterator: Iterator[StepExamples] | None = None
         self.drawn = 0
         self._marks: list[_Mark] = []  # the start, and the last two
-        self._recent: deque[Probe] = deque(maxlen=2 * MAX_MARK_INTERVAL)
+        self._recent: deque[BatchSummary] = deque(maxlen=2 * MAX_MARK_INTERVAL)
         self._seeds = generators.new_seeds()
         # With worker processes, the dataset in this process stays at its start.
         dataset = None if getattr(data, "num_workers", 0) else getattr(data, "dataset", None)
@@ -124,7 +124,7 @@ class BatchSource:
         """Begin to iterate."""
         return (split_batch(batch, self._framework) for batch in self.data)
 
-    def _identify(self, examples: StepExamples) -> Probe:
+    def _identify(self, examples: StepExamples) -> BatchSummary:
         """Return the summary by which a replay is verified. It is computed for every batch."""
         return examples.probe(0)
 
@@ -157,7 +157,7 @@ class BatchSource:
         return _Mark(self.drawn, private, position)
 
     def _replay(
-        self, marks: Sequence[_Mark], drawn: int, recent: Sequence[Probe]
+        self, marks: Sequence[_Mark], drawn: int, recent: Sequence[BatchSummary]
     ) -> Generator[None, None, bool]:
         """Like `_draw_until`, but start from the latest of ``marks`` that gives the right batches."""
         start, *later = marks
@@ -193,7 +193,9 @@ class BatchSource:
                 self._generators.seed(self._seeds.derive(0))
                 self._iterator = self._open()
 
-    def _draw_until(self, drawn: int, recent: Sequence[Probe]) -> Generator[None, None, bool]:
+    def _draw_until(
+        self, drawn: int, recent: Sequence[BatchSummary]
+    ) -> Generator[None, None, bool]:
         """Draw up to batch ``drawn``. Return True if the last ones match ``recent``."""
         while self.drawn < drawn:
             missing = drawn - self.drawn
@@ -208,7 +210,7 @@ class BatchSource:
                     return False
             yield
         # This also covers the batches that were drawn before the call.
-        return all(map(Probe.matches, reversed(self._recent), reversed(recent)))
+        return all(map(BatchSummary.matches, reversed(self._recent), reversed(recent)))
 
 
 def length_of(data: Any) -> int | None:

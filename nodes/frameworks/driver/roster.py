@@ -1,9 +1,9 @@
 """Tracks a script's workers: whose output the user sees, and which failures end the run. No I/O.
 
-All workers print nearly the same lines, so the user sees those of one *speaker*. That is the first
+All workers print nearly the same lines, so the user sees those of one worker. That is the first
 launched worker that prints anything, and later the main worker, or the oldest while there is none. Each
 line has a position, which consists of the script's step and the line's number within that step. A line
-is shown only if it comes after the last one that was shown. A new speaker therefore neither repeats its
+is shown only if it comes after the last one that was shown. The next worker thus neither repeats its
 predecessor, nor what it has printed on its own way from the script's top.
 
 For example, the main worker prints line 0 of step 40 and dies. Its successor has kept its own recent
@@ -130,7 +130,7 @@ class Roster:
         self._kept_out: dict[str, str] = {}  # these count as turned away unless they take a step
         self._steps: int | None = None  # None until the run has started
         self._is_done = False
-        self._speaker: ScriptWorker | None = None
+        self._shown_worker: ScriptWorker | None = None
         self._position = SETUP, -1  # of the last line that was shown
         self._shown: deque[str] = deque(maxlen=MAX_KEPT_LINES)
         self._exceptions: deque[tuple[str, int, bool]] = deque(maxlen=MAX_WORKERS)
@@ -153,7 +153,7 @@ class Roster:
             replaced = ScriptEnd(TryAgain.exit_code, f"another {report.name} has started")
             return ScriptDirective(end=replaced)
         if not worker.gone:
-            promoted = report.speaks and not worker.report.speaks
+            promoted = report.shows_output and not worker.report.shows_output
             if worker.worked or SETUP < worker.report.step < report.step:
                 self._kept_out.pop(report.name, None)
             worker.report = report
@@ -218,23 +218,23 @@ class Roster:
             }
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
-        worker = self.workers[report.name] = ScriptWorker(replace(report, speaks=False), now)
+        worker = self.workers[report.name] = ScriptWorker(replace(report, shows_output=False), now)
         worker.predecessors = [n for n in earlier if n != report.incarnation][-MAX_PREDECESSORS:]
         return worker
 
     def _record_lines(self, worker: ScriptWorker, *, promoted: bool) -> None:
         """Queue a worker's new lines for the user, or keep them in case it fails or takes over."""
         report = worker.report
-        speaker = self._speaker
-        vacant = (speaker is None or speaker.gone) and self._position[0] == SETUP
-        is_silent = speaker is None or speaker.gone or not speaker.report.speaks
+        current = self._shown_worker
+        vacant = (current is None or current.gone) and self._position[0] == SETUP
+        is_silent = current is None or current.gone or not current.report.shows_output
         if (
             promoted
-            or (report.speaks and is_silent)
+            or (report.shows_output and is_silent)
             or (vacant and report.name in self._launched and report.lines)
         ):
-            self._speaker = worker
-        if worker is not self._speaker:
+            self._shown_worker = worker
+        if worker is not self._shown_worker:
             worker.unshown.extend(report.lines)
             return
         for line in (*worker.unshown, *report.lines):
@@ -251,7 +251,7 @@ class Roster:
         Before training has begun, they may come from any worker that has one.
         """
         others = self.workers.values() if self._steps is None else ()
-        bars = (one.report.status for one in (self._speaker, *others) if one and not one.gone)
+        bars = (one.report.status for one in (self._shown_worker, *others) if one and not one.gone)
         return next(filter(None, bars), "")
 
     def begin_attempt(self) -> None:

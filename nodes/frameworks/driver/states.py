@@ -1,8 +1,8 @@
 """The driver's end of a script's `StateStore`: it tracks the states, and commits the checkpoints.
 
-The source registers each state that it has saved. For a state that joiners need, the driver normally
+The source registers each state that it has saved. For a state that newcomers need, the driver normally
 only tells them which workers have it. It asks the source for a copy if the state is a checkpoint, or if
-a joiner can connect to none of those workers. A registration is a lease: if the source stops renewing
+a newcomer can connect to none of those workers. A registration is a lease: if the source stops renewing
 it, the driver deletes its copy, whether or not that is complete.
 
 All files are in one private folder of the run's directory. A worker that sees this folder writes its
@@ -23,11 +23,11 @@ from nodes.frameworks.messages import (
     MAX_HOLDERS,
     CommitState,
     FindState,
-    Holder,
     ReadState,
     RegisterState,
     ReleaseState,
     RenewState,
+    StateHolder,
     StateInfo,
     StateLocation,
     StateStatus,
@@ -43,22 +43,22 @@ from paramserver.training import ScriptDriver, StateKey
 PREFIX = ".states-"
 
 
-def choose_holders(earlier: Sequence[Holder], joiner: Holder) -> list[Holder]:
-    """Return the workers from which a joiner should fetch a state, the best one first.
+def choose_holders(earlier: Sequence[StateHolder], newcomer: StateHolder) -> list[StateHolder]:
+    """Return the workers from which a newcomer should fetch a state, the best one first.
 
-    The joiners form a chain, in which each passes the ranges on as they arrive. Every host then sends
-    the state once, so that any number of joiners take about as long as one. With the source A and the
-    joiners B, C and D, the state flows A → B → C → D. If C fails, D continues with B, and then with A.
-    A joiner depends only on workers that have asked before it, so the chain has no cycle.
+    The newcomers form a chain, in which each passes the ranges on as they arrive. Every host then sends
+    the state once, so that any number of newcomers take about as long as one. With the source A and the
+    newcomers B, C and D, the state flows A → B → C → D. If C fails, D continues with B, and then with
+    A. A newcomer depends only on workers that have asked before it, so the chain has no cycle.
 
     Args:
-        earlier: The source, followed by the joiners that have asked before this one.
-        joiner: The joiner.
+        earlier: The source, followed by the newcomers that have asked before this one.
+        newcomer: The newcomer.
     """
-    first_on_host: dict[str, Holder] = {}
+    first_on_host: dict[str, StateHolder] = {}
     for holder in earlier:
         first_on_host.setdefault(holder.host, holder)
-    neighbors = [holder for holder in earlier if holder.host == joiner.host]
+    neighbors = [holder for holder in earlier if holder.host == newcomer.host]
     nearest = [*reversed(neighbors), *reversed(first_on_host.values())]
     return [*dict.fromkeys([*nearest[: MAX_HOLDERS - 1], earlier[0]])]
 
@@ -71,7 +71,7 @@ class _State:
         info: What identifies it.
         file: The driver's copy, which stays empty unless it is wanted.
         key: The key by which workers find it, or None for a checkpoint.
-        holders: Its source, followed by the joiners that have asked for it.
+        holders: Its source, followed by the newcomers that have asked for it.
         is_wanted: True if the source must upload it.
         idle: The seconds since its source has renewed the lease.
     """
@@ -79,7 +79,7 @@ class _State:
     info: StateInfo
     file: StateFile
     key: StateKey | None = None
-    holders: list[Holder] = field(default_factory=list)
+    holders: list[StateHolder] = field(default_factory=list)
     is_wanted: bool = False
     idle: float = 0.0
 
@@ -269,10 +269,12 @@ class StateService:
             return Response(await self._find_checkpoint(driver))
         for state in reversed(self._states.values()):
             if state.key == message.key:
-                if message.joiner not in state.holders[1:]:
-                    state.holders.append(message.joiner)
-                earlier = state.holders[: state.holders.index(message.joiner, 1)]
-                return Response(StateLocation(state.info, choose_holders(earlier, message.joiner)))
+                if message.newcomer not in state.holders[1:]:
+                    state.holders.append(message.newcomer)
+                earlier = state.holders[: state.holders.index(message.newcomer, 1)]
+                return Response(
+                    StateLocation(state.info, choose_holders(earlier, message.newcomer))
+                )
         raise BlobUnavailable(f"no worker offers the state for {message.key}")
 
     async def _find_checkpoint(self, driver: ScriptDriver) -> StateLocation:

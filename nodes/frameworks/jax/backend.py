@@ -28,7 +28,7 @@ from nodes.frameworks.jax.state import (
 from nodes.frameworks.jax.variables import Changes
 from nodes.frameworks.loop import (
     ROUNDING,
-    Backend,
+    FrameworkBackend,
     Microbatch,
     ModelTensors,
 )
@@ -42,8 +42,8 @@ MAX_PERTURBED_ELEMENTS = 1 << 25
 """A perturbed probe copies at most so many parameters."""
 
 
-class JaxBackend(Backend):
-    """The `Backend` of JAX.
+class JaxBackend(FrameworkBackend):
+    """The `FrameworkBackend` of JAX.
 
     Args:
         objects: The positional arguments of `paramserver.jax.prepare`.
@@ -158,7 +158,7 @@ class JaxBackend(Backend):
             )
 
     def memory_use(self) -> float:
-        """See `Backend.memory_use`."""
+        """See `FrameworkBackend.memory_use`."""
         if jax.default_backend() == "cpu":
             return super().memory_use()
         stats = jax.local_devices()[0].memory_stats() or {}

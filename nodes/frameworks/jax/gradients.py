@@ -23,7 +23,7 @@ from nodes.frameworks.jax.statistics import (
     match_state,
 )
 from nodes.frameworks.jax.variables import Changes, are_equal, mean_of
-from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeSum
+from nodes.frameworks.loop import ROUNDING, Microbatch, SubtreeAccumulator
 from paramserver.errors import UserError
 from paramserver.shard import STORAGE_TYPES
 from paramserver.shard.reducer.messages import FloatType
@@ -113,7 +113,7 @@ class JaxGradients:
         self.result: tuple[Any, Any] | None = None
         self._copying: list[tuple[Collective, int, Any]] = []
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         """Begin a microbatch: clear its gradient, and seed the NNX random streams for it."""
         # The gradient is these leaves times the factor. Scaling all at once would take a further copy.
         self._fresh: list[Any] = []
@@ -152,7 +152,7 @@ class JaxGradients:
         self._fresh[index] = None
         return _flatten(leaf, np.float32(self._factor))
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
         """End a microbatch, and add its gradient to ``sums``.
 
         The result, for `apply`, has its number of examples, whether its statistics are in the sums,

@@ -17,21 +17,21 @@ gradient and metrics, so the rest of the script runs as it would in one process.
 - `rounds` has DiLoCo, in which the workers take local steps, and average their changes in rounds.
 """
 
-from nodes.frameworks.loop.backend import AdapterOptions, Backend, ModelTensors
+from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend, ModelTensors
 from nodes.frameworks.loop.checks.measurements import ROUNDING
 from nodes.frameworks.loop.run import Run, check_sizes
 from nodes.frameworks.loop.step.batch import Batch
-from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeSum
+from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumulator
 
 __all__ = [
     "ROUNDING",
     "AdapterOptions",
-    "Backend",
     "Batch",
+    "FrameworkBackend",
     "Gradients",
     "Microbatch",
     "ModelTensors",
     "Run",
-    "SubtreeSum",
+    "SubtreeAccumulator",
     "check_sizes",
 ]

@@ -1,4 +1,4 @@
-"""How a framework and a training library plug into a `Run`: `Backend` and `AdapterOptions`."""
+"""How a framework and a training library plug into a `Run`: `FrameworkBackend` and `AdapterOptions`."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class AdapterOptions:
     )
 
 
-class Backend(ABC):
+class FrameworkBackend(ABC):
     """Gives a `Run` access to the models and optimizers of one call of ``prepare``.
 
     Each framework has a subclass. It never communicates with the other workers.

@@ -10,7 +10,7 @@ from functools import partial
 from nodes.frameworks.group import Group
 from nodes.frameworks.loop.checks.budget import Budget
 from nodes.frameworks.loop.phase import PhaseState
-from nodes.frameworks.loop.workers import Workers, oldest
+from nodes.frameworks.loop.workers import WorkerExchange, oldest
 from nodes.frameworks.state import ScriptState, decode, encode, suspects
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ class MainWorker:
         flush_logs: A weak reference to a method that writes what a library's loggers hold in memory.
     """
 
-    def __init__(self, group: Group, workers: Workers, state: ScriptState) -> None:
+    def __init__(self, group: Group, workers: WorkerExchange, state: ScriptState) -> None:
         self._group = group
         self._workers = workers
         self._state = state
@@ -166,8 +166,8 @@ class MainWorker:
         if flush_logs is not None and self.is_main:
             flush_logs()
         self.share_state()
-        survivors = self._workers.exchange("a switch", None)
-        if self.depends_on in survivors:
+        remaining = self._workers.exchange("a switch", None)
+        if self.depends_on in remaining:
             self.depends_on = None
         if self._group.gives_up_main:
             self._warn_of_variables()

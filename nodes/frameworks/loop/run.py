@@ -19,7 +19,7 @@ from nodes.frameworks.data import (
     split_batch,
 )
 from nodes.frameworks.group import Place
-from nodes.frameworks.loop.backend import AdapterOptions, Backend
+from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend
 from nodes.frameworks.loop.checks.drift import CHECK_EVERY, is_due
 from nodes.frameworks.loop.evaluation import SharedEvaluation
 from nodes.frameworks.loop.newcomer import Newcomer
@@ -112,7 +112,7 @@ class Run:
 
     def __init__(
         self,
-        backend: Backend,
+        backend: FrameworkBackend,
         options: AdapterOptions,
         *,
         seed: int,

@@ -38,14 +38,14 @@ from nodes.frameworks.loop.main_worker import MainWorker
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.position import END, Counters, Loop, Position, SavedBoundary
 from nodes.frameworks.loop.step.scaling import LossScaling
-from nodes.frameworks.loop.workers import NEWCOMER, Workers
+from nodes.frameworks.loop.workers import NEWCOMER, WorkerExchange
 from nodes.frameworks.messages import SizeLimit
 from nodes.frameworks.state import (
     Framework,
     Generators,
+    OpenState,
     Placement,
     ScriptState,
-    Snapshot,
     decode,
     encode,
     suspects,
@@ -121,7 +121,7 @@ class Script:
         self._group: Group = (group := current_group()) or LocalGroup()
         self._is_saved = group is not None
         self._needs_checkpoint = False
-        self.workers = Workers(self._group, framework)
+        self.workers = WorkerExchange(self._group, framework)
         self.main = MainWorker(self._group, self.workers, self.state)
         self.memory = self._group.memory
         self.is_local = isinstance(self._group, LocalGroup)
@@ -136,7 +136,7 @@ class Script:
         self.loop_check_seconds = 0.0
         self._phase_position: Position = ()
         self._position: Position | None = None
-        self._snapshot: Snapshot | None = None
+        self._snapshot: OpenState | None = None
         self._place: Place = "prepare"
         self.saved: SavedBoundary
         self.budget = Budget()
@@ -266,7 +266,7 @@ class Script:
 
         ``loop`` is the innermost loop, if its first iteration has yet to begin.
         """
-        self._snapshot = Snapshot(path, self.framework)
+        self._snapshot = OpenState(path, self.framework)
         self.state.frozen.adopt(FrozenBase(*self._snapshot.tree["base"]))
         self.state.frozen.require(self._snapshot.tree["frozen"])
         self.saved = self._snapshot.loop
@@ -403,7 +403,7 @@ class Script:
         self.generators.seed(seeds.derive(position[0] - self._phase_position[0], *position[1:]))
 
     def mark(self, position: Position, *, opens_epoch: bool = False) -> None:
-        """Record ``run.step`` and the small values of the state at ``position``, for later joiners.
+        """Record ``run.step`` and the small values of the state at ``position``, for newcomers.
 
         In a worker that is catching up, the call restores that record instead, so the code that
         follows sees the same values as in the other workers. A variable that was too large to record

@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 PIECE_BYTES = 16 << 20
 """The most bytes of a value in one collective."""
 NEWCOMER = sys.maxsize
-"""The `Workers.joined_at` of a worker that has not passed the admission check yet."""
+"""The `WorkerExchange.joined_at` of a worker that has not passed the admission check yet."""
 
 
 def next_work(collective: Collective) -> Span | Total:
@@ -34,11 +34,11 @@ def next_work(collective: Collective) -> Span | Total:
 
 
 def oldest(joined: Mapping[str, int]) -> str:
-    """Return the name of the worker that joined first, given each one's `Workers.joined_at`."""
+    """Return the name of the worker that joined first, given each one's `WorkerExchange.joined_at`."""
     return min(joined, key=joined.__getitem__)
 
 
-class Workers:
+class WorkerExchange:
     """Exchanges values between this worker and the other workers of a script.
 
     All workers must call the exchanging methods at the same place in the script, which ``label``

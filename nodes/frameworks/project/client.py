@@ -12,9 +12,9 @@ from nodes.frameworks.project.messages import (
     FileList,
     ListProject,
     ListShared,
+    MainWorkerTerm,
     PutBatch,
     ReturnFiles,
-    Term,
 )
 from nodes.frameworks.project.store import BlobStore
 from paramserver.base import content_hash
@@ -52,7 +52,7 @@ class ProjectClient:
             raise BadMessage("the driver offers other code than this worker was started for")
         return await asyncio.to_thread(ProjectManifest.decode, text)
 
-    async def begin_term(self, term: Term) -> FileChanges:
+    async def begin_term(self, term: MainWorkerTerm) -> FileChanges:
         """Announce this worker as the main one, and return the files that its predecessors wrote.
 
         From then on, the driver refuses files from those workers. The method raises `Fenced` if there
@@ -108,6 +108,6 @@ class ProjectClient:
         while (reply := await self._request(message, text)).pending or reply.missing:
             await transfer_in_batches({digest: sizes[digest] for digest in reply.missing}, put)
 
-    async def send_heartbeat(self, term: Term) -> None:
+    async def send_heartbeat(self, term: MainWorkerTerm) -> None:
         """Tell the driver that more files are coming."""
         await self._request(PutBatch(term, []))

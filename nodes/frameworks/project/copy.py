@@ -26,7 +26,7 @@ from nodes.frameworks.project.manifest import (
     is_code,
     path_in,
 )
-from nodes.frameworks.project.messages import Term
+from nodes.frameworks.project.messages import MainWorkerTerm
 from nodes.frameworks.project.reuse import FILES, record_files, reuse_files
 from nodes.frameworks.project.snapshot import ByteProgress, ProjectSnapshot
 from nodes.frameworks.project.store import PARTIAL_PREFIX, BlobStore, leads_through_link
@@ -83,7 +83,7 @@ class WorkingCopy:
         self._root = str(self.folder / FILES)
         self.shared_record = self.folder / "shared.json"
 
-    def outputs_folder(self, term: Term) -> Path:
+    def outputs_folder(self, term: MainWorkerTerm) -> Path:
         """Return the directory for a main worker's blobs, which exists only in that worker's copy."""
         return self.folder / f"outputs-{content_hash(repr(tuple(term)).encode())[:16]}"
 

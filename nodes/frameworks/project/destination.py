@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 from nodes.frameworks.project.manifest import (
-    Document,
     DriverPath,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     is_code,
@@ -46,7 +46,7 @@ _TOOL_NAMES = re.compile(
 """Matches the names of the files and directories from which common tools take commands."""
 
 
-class _Record(Document):
+class _Record(ProjectDocument):
     """The content of `RETURNED_FILE`.
 
     Attributes:

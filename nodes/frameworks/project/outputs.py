@@ -19,14 +19,14 @@ from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.project.copy import WorkingCopy
 from nodes.frameworks.project.logs import FollowedLog, is_log
 from nodes.frameworks.project.manifest import (
-    Document,
     FileChanges,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     blob_sizes,
 )
-from nodes.frameworks.project.messages import ReturnFiles, Stage, Term
+from nodes.frameworks.project.messages import MainWorkerTerm, ReturnFiles, Stage
 from nodes.frameworks.project.snapshot import wait_for_tick
 from nodes.frameworks.project.store import BlobStore, starts_with
 from paramserver.base import POLL_INTERVAL
@@ -42,7 +42,7 @@ _UNKNOWN = Stamp(-1, 0)
 """Differs from the stamp of every file."""
 
 
-class Baseline(Document):
+class Baseline(ProjectDocument):
     """The sizes and modification times against which a main worker detects changed files.
 
     Attributes:
@@ -54,7 +54,7 @@ class Baseline(Document):
         protected: The files whose changes are not returned; see `Outputs.protect`.
     """
 
-    term: Term
+    term: MainWorkerTerm
     stamps: dict[str, Stamp]
     logs: dict[str, FollowedLog] = {}  # noqa: RUF012
     directories: list[str] = []  # noqa: RUF012

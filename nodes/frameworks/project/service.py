@@ -1,8 +1,8 @@
 """The driver's RPC service that serves a project's snapshot, and receives the main worker's files.
 
-Only the worker with the newest `Term` may return files. For example, worker-0 freezes while it uploads
-``best.pt``. worker-1 begins its term, receives what was returned so far, and returns a better model.
-When worker-0 wakes up, its upload is refused.
+Only the worker with the newest `MainWorkerTerm` may return files. For example, worker-0 freezes while
+it uploads ``best.pt``. worker-1 begins its term, receives what was returned so far, and returns a
+better model. When worker-0 wakes up, its upload is refused.
 
 A term whose script has ended has no successor in its attempt. The other workers have skipped the code
 under ``is_main``, so they could only report that no file is missing, while the last ones are lost.
@@ -30,10 +30,10 @@ from nodes.frameworks.project.messages import (
     FileReceipt,
     ListProject,
     ListShared,
+    MainWorkerTerm,
     PutBatch,
     ReturnFiles,
     Stage,
-    Term,
 )
 from nodes.frameworks.project.snapshot import ProjectSnapshot
 from nodes.frameworks.project.store import BlobStore
@@ -84,7 +84,7 @@ class ProjectService:
         self._attempt = attempt
         self._timeout = timeout
         self._store = BlobStore(folder)
-        self._term: Term | None = None
+        self._term: MainWorkerTerm | None = None
         self._stage: Stage = "running"
         self._sequence = 0
         self._returned: dict[str, FileVersion | None] = {}
@@ -128,7 +128,7 @@ class ProjectService:
             self._problem = problem
             raise StorageFailed(problem) from None
 
-    def _check(self, term: Term) -> None:
+    def _check(self, term: MainWorkerTerm) -> None:
         if term != self._term:
             raise Fenced(f"{term.worker} is no longer the main worker")
         self._progress += 1
@@ -205,7 +205,7 @@ class ProjectService:
             self._shared_list = self._store.add_bytes(shared.encode())
             self._shared = shared
 
-    def _succeeds(self, term: Term) -> bool:
+    def _succeeds(self, term: MainWorkerTerm) -> bool:
         if self._destination is None:
             return False
         if term.attempt == SETUP_ATTEMPT:

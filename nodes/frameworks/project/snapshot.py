@@ -18,8 +18,8 @@ from pathlib import Path
 
 from nodes.frameworks.command import ScriptCommand
 from nodes.frameworks.project.manifest import (
-    Document,
     FileVersion,
+    ProjectDocument,
     ProjectManifest,
     Stamp,
     blob_sizes,
@@ -91,7 +91,7 @@ class ProjectSnapshot:
         return ["--snapshot", self.digest, "--copy", secrets.token_hex(8)]
 
 
-class _Index(Document):
+class _Index(ProjectDocument):
     """The files of the previous snapshot, each with its ``st_ctime_ns``, which no tool can preserve."""
 
     files: dict[str, tuple[int, FileVersion]] = {}  # noqa: RUF012

@@ -52,7 +52,7 @@ MAX_TREE_BYTES = 4 << 30
 _RUN_STATE = "run.state"
 
 
-class Snapshot:
+class OpenState:
     """A state file that is open for reading. It stays readable if the file is deleted.
 
     Attributes:
@@ -297,7 +297,7 @@ class ScriptState:
     def _is_large(self, value: Any, name: str) -> bool:
         return sum(self._tensor_sizes(value, name).values()) > MAX_LIGHT_BYTES
 
-    def load(self, snapshot: Snapshot, *, final: bool) -> None:
+    def load(self, snapshot: OpenState, *, final: bool) -> None:
         """Load a snapshot, in place where possible.
 
         Args:
@@ -335,7 +335,7 @@ class ScriptState:
                 attributes.reset_scalars(keep=[key for owner, key in names if owner == label])
             Generators(self.framework).set(decode(tree["generators"], self.framework))
 
-    def load_variables(self, snapshot: Snapshot, names: Collection[str]) -> None:
+    def load_variables(self, snapshot: OpenState, names: Collection[str]) -> None:
         """Load only the variables ``names`` from a snapshot, and skip any that cannot be loaded.
 
         A worker that is catching up calls this for the variables that `pack_small` has left out,
@@ -347,7 +347,7 @@ class ScriptState:
                 with contextlib.suppress(UserError):
                     self._load_variable(unpacker, name, node, in_place=in_place)
 
-    def preload_variables(self, snapshot: Snapshot) -> None:
+    def preload_variables(self, snapshot: OpenState) -> None:
         """Load the variables as the final `load` would, but skip any that cannot be loaded."""
         unpacker = self._unpacker(snapshot, self.tensor_addresses())
         for name, node, _ in snapshot.tree["variables"]:
@@ -357,7 +357,7 @@ class ScriptState:
                 )
 
     def _unpacker(
-        self, snapshot: Snapshot, protected: Collection[Hashable] = (), *, final: bool = True
+        self, snapshot: OpenState, protected: Collection[Hashable] = (), *, final: bool = True
     ) -> Unpacker:
         def fetch(stored: str | int, into: Any, name: str) -> Bytes | StoredBytes | None:
             if isinstance(stored, int):

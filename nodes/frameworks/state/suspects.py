@@ -192,7 +192,7 @@ class _Reader:
 
 
 def _belongs_to_loop(value: Any) -> bool:
-    """Return True for a ``Run``, a ``Backend`` and the like, even of the user's own subclass."""
+    """Return True for a ``Run``, a ``FrameworkBackend`` and the like, even of a user's subclass."""
     return any(base.__module__.startswith("nodes.frameworks.loop.") for base in type(value).__mro__)
 
 

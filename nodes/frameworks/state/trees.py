@@ -33,8 +33,8 @@ from nodes.frameworks.state.framework import (
     LOCAL,
     Bytes,
     Framework,
-    Layout,
     StoredBytes,
+    TensorLayout,
 )
 from nodes.frameworks.state.paths import copy_location
 from paramserver.errors import UserError
@@ -249,7 +249,7 @@ class Unpacker:
         fetch: Callable[[Any, Any, str], Bytes | StoredBytes | None] = _inline,
         templates: Sequence[object] = (),
         protected: Collection[Hashable] = (),
-        place: Callable[[Layout, str, Any], Layout] = lambda layout, *_: layout,
+        place: Callable[[TensorLayout, str, Any], TensorLayout] = lambda layout, *_: layout,
     ) -> None:
         self._place = place
         self._framework = framework
@@ -279,7 +279,7 @@ class Unpacker:
             done = self._done[identity]
             if kind != "tensor":
                 return done
-            return self._framework.alias(done, self._place(Layout(*detail), name, done))
+            return self._framework.alias(done, self._place(TensorLayout(*detail), name, done))
         if self._key(into) in self._taken:
             into = None
         outer = self._overwrite
@@ -307,7 +307,7 @@ class Unpacker:
         return [self.unpack(node, old[i], f"{name}.{i}") for i, node in enumerate(nodes)]
 
     def _unpack_tensor(self, detail: Any, stored: Any, into: Any, name: str) -> Any:
-        layout = self._place(Layout(*detail), name, None)
+        layout = self._place(TensorLayout(*detail), name, None)
         own = self._framework.layout(into) if self._framework.is_tensor(into) else None
         if (
             not own

@@ -12,7 +12,7 @@ import xxhash
 
 from nodes.frameworks.data import BatchSource, Predict
 from nodes.frameworks.description import Description
-from nodes.frameworks.loop import ROUNDING, Backend, Microbatch, ModelTensors
+from nodes.frameworks.loop import ROUNDING, FrameworkBackend, Microbatch, ModelTensors
 from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.scaling import LossScaling
@@ -40,8 +40,8 @@ MAX_PROBE_SCALE = 1024.0
 """The largest loss scale in a probe. A GradScaler starts with one that is meant to overflow."""
 
 
-class TorchBackend(Backend):
-    """The `Backend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
+class TorchBackend(FrameworkBackend):
+    """The `FrameworkBackend` of PyTorch. Its arguments are those of `paramserver.torch.prepare`."""
 
     def __init__(self, objects: Sequence[Any], microbatches: int | None, row_slices: int) -> None:
         warn_if_untested("torch", torch.__version__)
@@ -264,7 +264,7 @@ class TorchBackend(Backend):
         return self._collecting
 
     def memory_use(self) -> float:
-        """See `Backend.memory_use`."""
+        """See `FrameworkBackend.memory_use`."""
         device = self._device()
         if device.type == "cpu":
             return super().memory_use()

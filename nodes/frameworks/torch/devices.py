@@ -49,7 +49,7 @@ def is_name(text: str) -> bool:
 
 
 def describe(device: Any) -> str:
-    """Return the `Layout.device` for one of this worker's devices."""
+    """Return the `TensorLayout.device` for one of this worker's devices."""
     own = model_device()
     if device == _CPU:
         return CPU if own == _CPU else HOST

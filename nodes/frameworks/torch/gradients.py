@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from nodes.frameworks.group import Collective, Total
-from nodes.frameworks.loop import Microbatch, SubtreeSum
+from nodes.frameworks.loop import Microbatch, SubtreeAccumulator
 from nodes.frameworks.torch import internals
 from nodes.frameworks.torch.buffers.combining import Buffers
 from nodes.frameworks.torch.buffers.statistics import RunningStatistics
@@ -71,7 +71,7 @@ class TorchGradients:
         self._sent: list[Any] = [None] * len(self.sizes)
         self._transfers = HostTransfers()
         self._microbatch: Microbatch | None = None
-        self._sums: SubtreeSum | None = None
+        self._sums: SubtreeAccumulator | None = None
         buffers.begin()
 
     def _read_flags(self) -> list[tuple[bool, int]]:
@@ -79,7 +79,7 @@ class TorchGradients:
             (parameter.requires_grad, internals.version_of(parameter)) for parameter in self._names
         ]
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         """Begin to collect the gradient of a microbatch, just before the script computes it."""
         self._microbatch = microbatch
         self._sums = sums
@@ -149,7 +149,7 @@ class TorchGradients:
                     "before that loop, and clip the gradients after it"
                 )
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
         """End a microbatch, and add the rest of its gradient to ``sums``.
 
         The result, for `apply`, says which parameters got a gradient of which kind, and how the

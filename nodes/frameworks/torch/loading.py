@@ -19,7 +19,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from nodes.frameworks import data
-from nodes.frameworks.data import BatchSource, Part, Predict, Probe, StepExamples
+from nodes.frameworks.data import BatchSource, BatchSummary, Part, Predict, StepExamples
 from nodes.frameworks.state import Framework, Generators
 from nodes.frameworks.torch import internals
 
@@ -136,7 +136,7 @@ class _Prefetcher:
 
 _persistent: weakref.WeakKeyDictionary[Any, _Prefetcher] = weakref.WeakKeyDictionary()
 """The processes of each loader with ``persistent_workers``. They keep their copy of the dataset."""
-_probes: weakref.WeakKeyDictionary[Any, Probe] = weakref.WeakKeyDictionary()
+_probes: weakref.WeakKeyDictionary[Any, BatchSummary] = weakref.WeakKeyDictionary()
 """The last probe of each loader, which tells whether its dataset has a generator of its own."""
 
 
@@ -168,8 +168,8 @@ class _Indices:
         self.loaded[part] = microbatch if source.keeps else None
         return data.copy_batch(microbatch, self._framework) if source.keeps else microbatch
 
-    def probe(self, seed: int) -> Probe:
-        probe: Probe = self._source.probe(self, seed)
+    def probe(self, seed: int) -> BatchSummary:
+        probe: BatchSummary = self._source.probe(self, seed)
         return probe
 
 
@@ -223,7 +223,7 @@ class _Sampled(BatchSource):
             batch = batch.following
         return self._prefetcher.load(request, predicted)
 
-    def probe(self, batch: _Indices, seed: int) -> Probe:
+    def probe(self, batch: _Indices, seed: int) -> BatchSummary:
         """Load a batch repeatedly in one process, where a private generator must move on."""
         times = 1 + -(-PROBED_EXAMPLES // max(batch.count, 1))
         loaded = self.load((batch, Part(0, batch.count, seed), times))
@@ -231,8 +231,8 @@ class _Sampled(BatchSource):
         _probes[self.data] = data.probe_repeated(probes, _probes.get(self.data, probes[0]))
         return _probes[self.data]
 
-    def _identify(self, examples: StepExamples) -> Probe:
-        return Probe(examples.checksum, None)
+    def _identify(self, examples: StepExamples) -> BatchSummary:
+        return BatchSummary(examples.checksum, None)
 
     def _open(self) -> Iterator[StepExamples]:
         """Use the sampler and the generators in the same order as PyTorch's iterators do.

@@ -17,7 +17,7 @@ from paramserver.config import (
 from paramserver.launch import BootstrapInfo, find_local_run, read_bootstrap_info
 
 
-class Membership(NamedTuple):
+class JoinSettings(NamedTuple):
     """The settings and credentials with which a worker joins its run.
 
     Attributes:
@@ -47,7 +47,7 @@ def find_membership(
     run: str | None,
     lifeline: int | None,
     bootstrap: Path | None,
-) -> Membership:
+) -> JoinSettings:
     """Find the cluster and the run that the options of ``paramserver worker`` refer to.
 
     If a launcher started this worker, the function blocks until the launcher has sent the address.
@@ -82,7 +82,7 @@ def find_membership(
     config = reachable_from_cluster(config, secret, join)
     if info is not None and info.tunneled:
         config = behind_tunnel(config)
-    return Membership(config, me, secret, join, run, lifeline, by_hand=info is None)
+    return JoinSettings(config, me, secret, join, run, lifeline, by_hand=info is None)
 
 
 def _in_cluster(config: PeerConfig, name: str) -> PeerConfig:

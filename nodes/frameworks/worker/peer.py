@@ -22,7 +22,7 @@ from nodes.frameworks.messages import MAX_LINES, SETUP, ReportScript, ScriptDire
 from nodes.frameworks.project.client import ProjectClient
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.worker.link import DriverLink
-from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import Output
 from nodes.frameworks.worker.project import WorkerProject
 from nodes.frameworks.worker.restart import Restarter
@@ -32,7 +32,7 @@ from paramserver.config import SCRIPT_TASK, WorkerScope
 from paramserver.errors import Banned, ParamserverError, RunEnded, TryAgain
 from paramserver.launch import watch_lifeline
 from paramserver.peer import Peer
-from paramserver.training import CopyStore, ScriptReplica, ScriptRole
+from paramserver.training import CopyStore, ScriptMember, ScriptRole
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ class WorkerPeer:
     """
 
     def __init__(
-        self, membership: Membership, restarter: Restarter, project: WorkerProject
+        self, membership: JoinSettings, restarter: Restarter, project: WorkerProject
     ) -> None:
         self.project = project
         self._membership = membership
@@ -83,7 +83,7 @@ class WorkerPeer:
         self.settings: ScriptConfig
         self.files: WorkerFiles
         self._description: Description | None = None
-        self._replica: ScriptReplica | None = None
+        self._member: ScriptMember | None = None
         self._end: ScriptEnd | None = None
         self._ended = False
         self._has_signed_off = False  # the driver has answered the last report
@@ -144,8 +144,8 @@ class WorkerPeer:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(callback)
 
-    def on_replica_end(self, reason: ParamserverError) -> None:
-        """Dismiss or restart the worker, whose replica has ended. Any thread may call this."""
+    def on_member_end(self, reason: ParamserverError) -> None:
+        """Dismiss or restart the worker, whose member has ended. Any thread may call this."""
         if isinstance(reason, RunEnded):
             status = reason.detail.get("status")
             if status == "left" and self._leave_code is not None:
@@ -193,23 +193,23 @@ class WorkerPeer:
         """Send the queued output lines to the driver, even if it now shows another worker's output."""
         await self._send(None, with_lines=True)
 
-    async def join(self, description: Description) -> ScriptReplica:
+    async def join(self, description: Description) -> ScriptMember:
         """Describe the script to the driver, and join the other workers once it has accepted that."""
         self._description = description
         self._role.device = description.device
         self._role.kind = description.kind
         self._wake.set()
         await self._accepted.wait()
-        replica = self._replica = await self._role.join(
+        member = self._member = await self._role.join(
             partial(WorkerStore, self._link, self.files, self.project.upload)
         )
         self._wake.set()
-        return replica
+        return member
 
     async def follow_role(self) -> None:
         """If this worker has just become the main one, wait for the files of its predecessors."""
-        if self._replica is not None:
-            await self.project.follow_role(self._replica)
+        if self._member is not None:
+            await self.project.follow_role(self._member)
 
     def _main(self) -> None:
         try:
@@ -250,7 +250,7 @@ class WorkerPeer:
                         await self._report(peer, group, tasks)
                         self._has_signed_off = True
                     except ParamserverError as error:
-                        # Stopping the peer ends the replica too, with a less specific reason.
+                        # Stopping the peer ends the member too, with a less specific reason.
                         self._dismiss(ScriptEnd(error.exit_code, str(error)))
                         raise
                     finally:
@@ -294,17 +294,17 @@ class WorkerPeer:
         while not self._ended and self._restart_with is None:
             woken = self._wake.is_set()
             self._wake.clear()
-            if self._replica is not None and not watching:
+            if self._member is not None and not watching:
                 watching = True
-                tasks.append(group.create_task(self._watch(self._replica)))
+                tasks.append(group.create_task(self._watch(self._member)))
             if self._leave_code is not None and not draining:
                 log.info("shutting down gracefully")
                 draining = True
                 tasks.append(group.create_task(self._drain(peer, ScriptEnd(self._leave_code))))
-            if not (speaks := self._speaks):
+            if not (shows_output := self._shows_output):
                 self.output.trim()
-            news = speaks and bool(self.output)
-            if speaks and not news:
+            news = shows_output and bool(self.output)
+            if shows_output and not news:
                 previous = status
                 status = self.output.status
                 news = status != previous
@@ -313,39 +313,39 @@ class WorkerPeer:
                 due = self._loop.time() + POLL_INTERVAL
                 if (await self._send(None)).end is not None:
                     return
-            if not (speaks and len(self.output) > MAX_LINES):
+            if not (shows_output and len(self.output) > MAX_LINES):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(REPORT_INTERVAL):
                         await self._wake.wait()
-        while self._speaks and self.output and (await self._send(None)).end is None:
+        while self._shows_output and self.output and (await self._send(None)).end is None:
             pass
-        if self._replica is not None and self._end is not None:
+        if self._member is not None and self._end is not None:
             # An exception right after a loop must not lose the checkpoint with which that loop ended.
-            await self._replica.finish_upload()
+            await self._member.finish_upload()
             if self._end.is_out_of_memory:
-                await self._leave_for_memory(self._replica, self._end)
+                await self._leave_for_memory(self._member, self._end)
                 return
             if self._end.exit_code:
-                await self._replica.withdraw(self._end.error, differs=self._differs)
+                await self._member.withdraw(self._end.error, differs=self._differs)
         if self._connected.done():  # before a restart, this learns whether the run is over
             directive = await self._send(self._end, last=self._ended)
             if self._end and self.standing.rejection == "deferred" and directive.end is None:
                 echo(f"{self._end.traceback}{self._end.error}: trying again at the next epoch")
                 self._restart_with = {}
 
-    async def _leave_for_memory(self, replica: ScriptReplica, end: ScriptEnd) -> None:
+    async def _leave_for_memory(self, member: ScriptMember, end: ScriptEnd) -> None:
         """Leave the run, and restart the script unless the driver turns this worker away."""
         # The driver hears first, so that it begins no attempt for which no worker is left.
         directive = await self._send(end, last=True)
-        await replica.leave_for_memory()
+        await member.leave_for_memory()
         if directive.end is None:
             echo(end.error)
             self._restart_with = {}
 
     @property
-    def _speaks(self) -> bool:
+    def _shows_output(self) -> bool:
         """True if the driver may want this worker's output."""
-        return self._replica is None or self._replica.speaks
+        return self._member is None or self._member.shows_output
 
     async def _send(
         self,
@@ -357,18 +357,18 @@ class WorkerPeer:
     ) -> ScriptDirective:
         """Send one report, and dismiss the worker if the reply says so."""
         output = self.output
-        speaks = self._speaks
+        shows_output = self._shows_output
         body = b""
         if self._description is not None and not self._accepted.is_set():
             body = self._description.model_dump_json(exclude_defaults=True).encode()
         report = ReportScript(
             self._link.run or "",
             *self._membership.me,
-            main=self._replica is not None and self._replica.is_main,
-            speaks=self._replica is not None and speaks,
+            main=self._member is not None and self._member.is_main,
+            shows_output=self._member is not None and shows_output,
             step=output.step,
-            lines=output.take() if speaks or with_lines else [],
-            status=output.status if speaks else "",
+            lines=output.take() if shows_output or with_lines else [],
+            status=output.status if shows_output else "",
             end=end,
             last=last,
             rejection=self.standing.rejection,
@@ -386,16 +386,16 @@ class WorkerPeer:
             self._accepted.set()
         return directive
 
-    async def _watch(self, replica: ScriptReplica) -> None:
-        self.on_replica_end(await self.explain_end(await replica.ended()))
+    async def _watch(self, member: ScriptMember) -> None:
+        self.on_member_end(await self.explain_end(await member.ended()))
 
     async def explain_end(self, reason: ParamserverError) -> ParamserverError:
-        """Return why the replica has ended, which is ``reason`` unless the run has in fact succeeded.
+        """Return why the member has ended, which is ``reason`` unless the run has in fact succeeded.
 
         A run leaves the cluster as soon as it is done. A worker that asks the scheduler a moment later
         learns only that the attempt is over, so it asks the driver before it starts its script again.
         """
-        if isinstance(reason, TryAgain) and self._replica is not None and self._replica.is_at_end:
+        if isinstance(reason, TryAgain) and self._member is not None and self._member.is_at_end:
             with contextlib.suppress(ParamserverError):
                 if (await self._send(None)).is_done:
                     return RunEnded(f"run {self._link.run} is done", status="done")

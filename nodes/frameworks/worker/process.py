@@ -26,7 +26,7 @@ from nodes.frameworks.messages import MAX_TRACEBACK_CHARS, ScriptEnd
 from nodes.frameworks.project.sources import compile_source
 from nodes.frameworks.worker.cluster_group import ClusterGroup
 from nodes.frameworks.worker.identity import UserCode
-from nodes.frameworks.worker.membership import Membership
+from nodes.frameworks.worker.membership import JoinSettings
 from nodes.frameworks.worker.output import OwnLineFormatter
 from nodes.frameworks.worker.peer import EXIT_TIMEOUT, WorkerPeer, exit_within
 from nodes.frameworks.worker.project import WorkerProject
@@ -56,7 +56,7 @@ _PACKAGES = tuple(
 
 
 def run_script(
-    membership: Membership,
+    membership: JoinSettings,
     restarter: Restarter,
     command: ScriptCommand,
     project: WorkerProject,

@@ -39,7 +39,7 @@ from paramserver.training import (
     RunState,
     RunView,
 )
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 
 MAX_QUEUED_POINTS = 300_000
 """The most data points that may be queued for a tracker.
@@ -76,7 +76,7 @@ class Download:
         self._marker = self._read_marker()
         self._stack = contextlib.ExitStack()
         self._trackers: list[Tracker] | None = None
-        self._copied: dict[str, Sequence[Part]] = {}
+        self._copied: dict[str, Sequence[FilePart]] = {}
 
     def __enter__(self) -> Self:
         return self
@@ -276,7 +276,7 @@ def _sync(path: Path) -> None:
         os.close(descriptor)
 
 
-def _must_stay(path: Path, parts: Sequence[Part]) -> bool:
+def _must_stay(path: Path, parts: Sequence[FilePart]) -> bool:
     """Return True if a download must skip a file: it is up to date, or is the user's own recipe."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         if path.name == RECIPE_FILE and not file.peek().startswith(RECIPE_HEADER.encode()):

@@ -58,7 +58,7 @@ class Checkpoint:
         log: The checkpoint log in which the checkpoint is committed.
         manifest: Its manifest.
         spec: The run's specification.
-        run: The scheduler's state, from `paramserver.scheduler.machine.run.Run.progress`.
+        run: The scheduler's state, from `paramserver.scheduler.machine.run.BaseRun.progress`.
         home: The local directory with the run's other files, such as its events.
         older: The positions of the checkpoints to fall back to, the newest first.
         is_named: True if the user named this specific checkpoint, which need not be the newest.

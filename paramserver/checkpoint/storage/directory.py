@@ -104,7 +104,7 @@ class Directory(ABC):
 
     def sub(self, prefix: str) -> Directory:
         """Return a view of the folder ``prefix``, which need not exist yet."""
-        return View(self, prefix)
+        return Subdirectory(self, prefix)
 
     @property
     def root(self) -> Directory:
@@ -121,7 +121,7 @@ class Directory(ABC):
             raise StorageFailed(f"cluster.storage: {error}") from None
 
 
-class View(Directory):
+class Subdirectory(Directory):
     """A folder of another directory, which may be the root of an initialized storage.
 
     A file system that is not mounted looks like an empty folder, and accepts writes. The view of a
@@ -178,12 +178,12 @@ class View(Directory):
 
     def sub(self, prefix: str) -> Directory:
         """See `Directory.sub`."""
-        return View(self._base, _join(self.prefix, prefix), self._expected)
+        return Subdirectory(self._base, _join(self.prefix, prefix), self._expected)
 
     @property
     def root(self) -> Directory:
         """See `Directory.root`."""
-        return View(self._base, "", self._expected)
+        return Subdirectory(self._base, "", self._expected)
 
     def _verify(self) -> None:
         if self._expected and self._base.read(MARKER, MAX_MARKER_BYTES) != marker(self._expected):

@@ -4,7 +4,7 @@ A mount point whose file system is missing is an empty folder, just like a stora
 used. A cluster that took one for the other would serve fresh weights under the name of a trained table,
 and acknowledge checkpoints that are gone once the mount is back. So, like a database's data directory,
 a storage is initialized once, by an operator. That writes a marker with a random ID, without which
-nothing is opened; `paramserver.checkpoint.storage.directory.View` then keeps checking it.
+nothing is opened; `paramserver.checkpoint.storage.directory.Subdirectory` then keeps checking it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from paramserver.checkpoint.storage.directory import (
     MAX_MARKER_BYTES,
     STORAGE_FORMAT,
     Directory,
-    View,
+    Subdirectory,
     marker,
     open_directory,
 )
@@ -108,7 +108,7 @@ def _identify(base: Directory) -> Directory | None:
     if content != marker(identity, tag):
         return None
     STORAGE_FORMAT.check(tag, f"{base.location}/{MARKER}")
-    return View(base, "", identity)
+    return Subdirectory(base, "", identity)
 
 
 def _parse(location: str) -> Path:

@@ -12,7 +12,7 @@ from paramserver.config import MAX_MICROBATCHES, TableRunSpec
 from paramserver.scheduler.explanation.alternatives import NO_MINIMUM, RunBounds, list_alternatives
 from paramserver.scheduler.explanation.speed import explain_speed
 from paramserver.scheduler.machine.review import most_microbatches
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.run_document import SpareDocument, SpeedDocument
 from paramserver.scheduler.spares.model import StepModel
 from paramserver.scheduler.spares.policy import Situation
@@ -26,7 +26,7 @@ HINT_SECONDS = 30.0
 """After this much training, advice that two explanations in a row have given is also printed, once."""
 
 
-def review_explanation(run: Run, situation: Situation, now: float) -> None:
+def review_explanation(run: BaseRun, situation: Situation, now: float) -> None:
     """Explain the run's speed anew, if that is due and its steps are typical."""
     spec = run.spec
     policy = run.spare_review.policy
@@ -53,7 +53,7 @@ def _hosts(speed: SpeedDocument) -> set[str]:
     return {host["name"] for host in speed["hosts"]}
 
 
-def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
+def _bounds(run: BaseRun, model: StepModel, step_seconds: float) -> RunBounds:
     statistics = run.statistics
     steps = statistics.total_examples / model.examples or math.inf
     if isinstance(run.spec, TableRunSpec) and run.spec.early_stopping.max_seconds:
@@ -65,7 +65,7 @@ def _bounds(run: Run, model: StepModel, step_seconds: float) -> RunBounds:
     return RunBounds(steps, epoch_steps, min(most, model.examples, MAX_MICROBATCHES))
 
 
-def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
+def _give_hint(run: BaseRun, speed: SpeedDocument, now: float) -> None:
     advice = speed["advice"]
     previous = run.explanations[-1]["advice"] if run.explanations else None
     if run.has_advised or advice is None or previous is None:
@@ -77,7 +77,7 @@ def _give_hint(run: Run, speed: SpeedDocument, now: float) -> None:
         run.revision += 1
 
 
-def describe_speed(run: Run) -> SpeedDocument | None:
+def describe_speed(run: BaseRun) -> SpeedDocument | None:
     """Return the newest explanation or, for a finished run, the recent one with the median step.
 
     Each covers only some seconds. Passing load at the end must not make the summary call a useful
@@ -91,7 +91,7 @@ def describe_speed(run: Run) -> SpeedDocument | None:
     return ordered[len(ordered) // 2]
 
 
-def describe_spares(run: Run, now: float) -> dict[str, SpareDocument]:
+def describe_spares(run: BaseRun, now: float) -> dict[str, SpareDocument]:
     """Return the status of each spare. One that has died or was disabled is listed as such instead."""
     review = run.spare_review
     retry = None

@@ -25,7 +25,7 @@ from paramserver.scheduler.dispatch.balancing import (
     planned_shares,
 )
 from paramserver.scheduler.dispatch.step import COLD_STEPS
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.machine.safeguard import review_safeguard
 from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
@@ -50,7 +50,7 @@ MIN_MICROBATCH_SECONDS = 0.02
 """Overhead dominates a microbatch that is shorter than this, so its measured speed decides nothing."""
 
 
-def begin_review(run: Run, now: float) -> bool:
+def begin_review(run: BaseRun, now: float) -> bool:
     """Return True, and schedule the next review, if the run is training and a review is due."""
     if run.phase is not Phase.TRAIN or now < run.review_due:
         return False
@@ -59,14 +59,14 @@ def begin_review(run: Run, now: float) -> bool:
     return True
 
 
-def has_new_speeds(run: Run, workers: list[Worker], step: int, first_step: int) -> bool:
+def has_new_speeds(run: BaseRun, workers: list[Worker], step: int, first_step: int) -> bool:
     """Return True if the attempt has warmed up, and taken a step since its shares were reviewed."""
     is_fresh = step > run.reviewed_step and step - first_step >= COLD_STEPS
     return is_fresh and any(worker.speed and worker.speed.warm for worker in workers)
 
 
 def review_shares(
-    run: Run, workers: list[Worker], speeds: list[Speed], stride: int, suited: int
+    run: BaseRun, workers: list[Worker], speeds: list[Speed], stride: int, suited: int
 ) -> bool:
     """Count the workers' overloads, and change their planned speeds if one of them has lasted.
 
@@ -106,7 +106,7 @@ def review_shares(
     return True
 
 
-def may_adapt(run: Run, speeds: list[Speed]) -> bool:
+def may_adapt(run: BaseRun, speeds: list[Speed]) -> bool:
     """Return True if the run may choose its number of microbatches by the workers' speeds."""
     if not (run.spec.elastic_microbatches and run.workers.are_mixed):
         return False

@@ -65,7 +65,7 @@ class Details:
 
 @with_config(_CONFIG)
 @dataclass(init=False, repr=False, kw_only=True)
-class Run(ABC):
+class BaseRun(ABC):
     """The state that `TableRun` and `ScriptRun` share.
 
     A joining replica receives a run's whole state as a snapshot; a checkpoint stores only `progress`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.base import LONG_POLL_FRACTION, ChainOwner, Clock, Notifier
 from paramserver.cluster import (
-    Batch,
+    ChangeBatch,
     LinkMonitor,
     MapView,
     Position,
@@ -104,7 +104,7 @@ class RunReplica:
         self.changes.notify()
         return True
 
-    def _encode(self, batch: Batch[LogEntry]) -> bytes:
+    def _encode(self, batch: ChangeBatch[LogEntry]) -> bytes:
         """Serialize a batch's commands, or a snapshot of the run for a joining replica."""
         if batch.prev_index is None:
             return self.replicated.snapshot()
@@ -128,7 +128,8 @@ class RunReplica:
         encoded = () if message.prev_index is None else unpack(body, max_size=len(body))
         changes = tuple(map(LogEntry.decode, encoded))
         batch_seq = self.replicated.receive(
-            Batch(message.chain_version, 0, message.prev_index, message.last_index, changes), body
+            ChangeBatch(message.chain_version, 0, message.prev_index, message.last_index, changes),
+            body,
         )
 
         def is_acked() -> bool:

@@ -61,7 +61,7 @@ from paramserver.scheduler.machine.instructions import (
     StatusChanged,
 )
 from paramserver.scheduler.machine.report import build_directive, describe
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import (
     Ack,
     AwaitDirective,
@@ -164,7 +164,7 @@ class SchedulerService:
         return f"<SchedulerService {self.run!r}>"
 
     @property
-    def run(self) -> Run:
+    def run(self) -> BaseRun:
         """The run's state machine."""
         return self._replicated.run
 
@@ -475,7 +475,7 @@ class SchedulerService:
         report = request.message
         self._check_worker(request)
         peer = PeerId(report.worker, report.incarnation)
-        has_results = report.microbatches or (report.replica and report.replica.records)
+        has_results = report.microbatches or (report.member and report.member.records)
         if has_results and self._driver_lags():
             await self._wait_for_driver()
         if report.evaluated and request.body:

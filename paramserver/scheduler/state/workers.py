@@ -59,7 +59,7 @@ class FatalError:
 
 
 @dataclass(slots=True)
-class Preparation:
+class WorkerPreparation:
     """What a worker is doing before it joins the run, and when it was first and last heard from."""
 
     activity: str
@@ -99,7 +99,7 @@ class Workers:
     empty_since: float
     command: str
     active: dict[Peer, Worker] = field(default_factory=dict)
-    preparing: dict[str, Preparation] = field(default_factory=dict)
+    preparing: dict[str, WorkerPreparation] = field(default_factory=dict)
     last_preparing: float = 0.0
     by_name: dict[str, Peer] = field(default_factory=dict)
     evicted: dict[Peer, Eviction] = field(default_factory=dict)
@@ -187,7 +187,7 @@ class Workers:
         """Record a heartbeat of a worker that has yet to join; the run keeps waiting for it."""
         self.last_preparing = now
         self.preparing = self.live_preparations(now)
-        state = self.preparing.setdefault(peer.name, Preparation(activity, now, now))
+        state = self.preparing.setdefault(peer.name, WorkerPreparation(activity, now, now))
         state.activity = activity[:MAX_ACTIVITY_CHARS]
         state.last_seen = now
         elapsed = now - state.first_seen
@@ -196,7 +196,7 @@ class Workers:
             reason = f"{state.activity} ({elapsed:.0f} s so far)"
             self.journal.record_worker("preparing", peer.name, now, reason)
 
-    def live_preparations(self, now: float) -> dict[str, Preparation]:
+    def live_preparations(self, now: float) -> dict[str, WorkerPreparation]:
         """Return the workers that have yet to join and still send heartbeats, by name."""
         return {
             name: state

@@ -142,7 +142,7 @@ def _copy_finite(state: Floats, out: Floats) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Encoded:
+class EncodedGradient:
     """A compressed gradient, ready to be sent.
 
     ``payloads`` holds the concatenated payloads of the slices, and ``spans`` maps each slice's index
@@ -170,7 +170,7 @@ class ErrorFeedback:
 
     def encode(
         self, values: Floats, indices: Iterable[int] | None = None, *, feedback: bool = True
-    ) -> Encoded:
+    ) -> EncodedGradient:
         """Encode the slices ``indices`` of ``values``, float32 [size], or all slices by default.
 
         If ``feedback`` is False, the residual is neither added nor changed.
@@ -196,4 +196,4 @@ class ErrorFeedback:
         except NonFinite:
             self._residual[:] = 0 if before is None else before
             raise
-        return Encoded(payloads, spans)
+        return EncodedGradient(payloads, spans)

@@ -14,8 +14,9 @@ For example, writer A has written version 8 to slice 1, but not to slices 2 and 
 Readers go on getting version 7. Writer B claims the table, and learns that 8 is next. It overwrites
 slice 1, and writes slice 2 and then slice 0. When A wakes up, every slice refuses it.
 
-A slice keeps the token where it would keep that of a solver, in `Vectors.owner`. `Vectors.last_request`
-is the number of the first version that it has not received with that token.
+A slice keeps the token where it would keep that of a solver, in `SliceVectors.owner`.
+`SliceVectors.last_request` is the number of the first version that it has not received with that
+token.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from paramserver.base import Clock, Floats
-from paramserver.cluster import Batch
+from paramserver.cluster import ChangeBatch
 from paramserver.errors import ParamserverError
 from paramserver.shard.dedup import DedupLog
 from paramserver.shard.dense.pushes import SequencedPush
@@ -25,7 +25,7 @@ from paramserver.shard.replication.rows import OutgoingRows, export_rows
 from paramserver.shard.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.slice import RETAINED_STEPS, LastUpdate, Slice, SliceState, Weights
 from paramserver.shard.table import ShardTable, Work
-from paramserver.shard.vectors.store import Vectors
+from paramserver.shard.vectors.store import SliceVectors
 
 MAX_BODY_BYTES = 8 * 1024 * 1024
 """Payload size in bytes after which no further slice is added to a message."""
@@ -67,7 +67,7 @@ class OutgoingBatch(NamedTuple):
     """
 
     local: SliceReplica
-    batch: Batch[Change]
+    batch: ChangeBatch[Change]
     message: SliceBatch
     body: list[Floats]
     primary: Slice | None = None
@@ -182,7 +182,9 @@ def build_batches(
     return batches
 
 
-def _build(local: SliceReplica, issued: Batch[Change], dedup: DedupLog | None) -> OutgoingBatch:
+def _build(
+    local: SliceReplica, issued: ChangeBatch[Change], dedup: DedupLog | None
+) -> OutgoingBatch:
     """Attach to a batch its only update, if the successor can replay that, or else what has changed."""
     source = local.state
     batch = _sendable(issued)
@@ -221,7 +223,7 @@ def build_heartbeats(slices: Iterable[SliceReplica], now: float) -> list[Outgoin
     return heartbeats
 
 
-def _sendable(batch: Batch[Change]) -> Batch[Change]:
+def _sendable(batch: ChangeBatch[Change]) -> ChangeBatch[Change]:
     """Return a batch of changes to replicate, or a full snapshot if they exceed one message.
 
     That many changes can accumulate while a slow first snapshot is being sent. Such a snapshot still
@@ -231,7 +233,7 @@ def _sendable(batch: Batch[Change]) -> Batch[Change]:
     return batch if size <= MAX_CHANGES_BYTES else replace(batch, prev_index=None, changes=())
 
 
-def _only_update(source: SliceState, batch: Batch[Change]) -> LastUpdate | None:
+def _only_update(source: SliceState, batch: ChangeBatch[Change]) -> LastUpdate | None:
     """Return the slice's latest step or round if that is the only update in ``batch``, else None.
 
     The batch may also contain evictions, which do not change the weights.
@@ -244,17 +246,17 @@ def _only_update(source: SliceState, batch: Batch[Change]) -> LastUpdate | None:
     return applied if count_updates(batch.changes) == pushes_of(applied.update) else None
 
 
-def _needs_weights(batch: Batch[Change]) -> bool:
+def _needs_weights(batch: ChangeBatch[Change]) -> bool:
     """Return True if a batch is a snapshot or contains a weight update."""
     return batch.prev_index is None or count_updates(batch.changes) > 0
 
 
-def _previous_needed(batch: Batch[Change]) -> int:
+def _previous_needed(batch: ChangeBatch[Change]) -> int:
     """Return the number of previous BSP steps whose weights the successor may also lack."""
     return RETAINED_STEPS if batch.prev_index is None else max(batch.changes.count(None) - 1, 0)
 
 
-def _row_delta(source: SliceState, batch: Batch[Change]) -> OutgoingRows | None:
+def _row_delta(source: SliceState, batch: ChangeBatch[Change]) -> OutgoingRows | None:
     """Return the sparse table rows to send to the next replica with ``batch``, or None if dense."""
     if source.rows is None:
         return None
@@ -263,7 +265,7 @@ def _row_delta(source: SliceState, batch: Batch[Change]) -> OutgoingRows | None:
 
 
 def _vector_delta(
-    vectors: Vectors, batch: Batch[Change]
+    vectors: SliceVectors, batch: ChangeBatch[Change]
 ) -> tuple[VectorsState | None, Sequence[Floats]]:
     """Return the solver vectors to send to the next replica with ``batch``, with their metadata."""
     if batch.prev_index is None:
@@ -276,7 +278,7 @@ def _vector_delta(
 
 def _to_message(
     local: SliceReplica,
-    batch: Batch[Change],
+    batch: ChangeBatch[Change],
     dedup: list[DedupEntry],
     arrays: int,
     source: SliceState,

@@ -117,7 +117,7 @@ def gather_pushes(
 
 
 @dataclass(frozen=True, slots=True)
-class Replay:
+class UpdateReplay:
     """An update that a backup has to compute. `run` writes only to ``new``, on any thread.
 
     Attributes:

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain, islice
 
 from paramserver.base import Clock, Floats, PeerId
-from paramserver.cluster import Batch, Position, ReplicaRole, TableEntry
+from paramserver.cluster import ChangeBatch, Position, ReplicaRole, TableEntry
 from paramserver.config import RowBlock, read_blocks
 from paramserver.errors import BadMessage, Moved, OutOfMemory, Rejected
 from paramserver.shard.dense.sums import Staging
@@ -23,7 +23,7 @@ from paramserver.shard.replication.messages import (
     SliceBatch,
     StageRows,
 )
-from paramserver.shard.replication.replay import Replay, gather_pushes, payload_size
+from paramserver.shard.replication.replay import UpdateReplay, gather_pushes, payload_size
 from paramserver.shard.replication.rows import IncomingRows
 from paramserver.shard.replication.slice_replica import Change, SliceReplica
 from paramserver.shard.rows.partition import RowMemory, RowPartition, store_widths
@@ -266,14 +266,14 @@ class ReplicatedTable:
 
     def plan_replays(
         self, batches: Sequence[SliceBatch], body: Sequence[Floats], staging: Staging | None
-    ) -> list[Replay]:
-        """Return a `Replay` for each step or round in a message that is its slice's next update.
+    ) -> list[UpdateReplay]:
+        """Return a `UpdateReplay` for each step or round in a message that is its slice's next update.
 
         Raises:
             BadMessage: See `split_body`.
             OutOfMemory: The results could not be allocated.
         """
-        replays: list[Replay] = []
+        replays: list[UpdateReplay] = []
         for batch, (arrays, _) in zip(batches, self.split_body(batches, body), strict=True):
             local = self.slices.get(batch.slice)
             if batch.update is None or local is None or local.backup.n + 1 != batch.n:
@@ -282,7 +282,9 @@ class ReplicatedTable:
             if local.backup.current is not None and source is not None:
                 old = [local.backup.current.array, *local.backup.share_state()]
                 new = [self._copies.empty(array.size) for array in old]
-                replays.append(Replay(self.layout, batch.slice, batch.n - 1, source, old, new))
+                replays.append(
+                    UpdateReplay(self.layout, batch.slice, batch.n - 1, source, old, new)
+                )
         return replays
 
     def backup_at(self, ref: SliceRef) -> SliceState:
@@ -406,7 +408,7 @@ class ReplicatedTable:
         blocks: Sequence[RowBlock] = (),
         *,
         shared: bool = False,
-        replayed: Replay | None = None,
+        replayed: UpdateReplay | None = None,
     ) -> Callable[[], bool]:
         """Apply a batch from the predecessor.
 
@@ -424,7 +426,7 @@ class ReplicatedTable:
             arrays: Its payload, from `split_body`.
             blocks: The rows in its message, from `split_body`.
             shared: True if the arrays' memory outlives the request, so they need not be copied.
-            replayed: If the batch has an update, its `Replay`, which has run and matched.
+            replayed: If the batch has an update, its `UpdateReplay`, which has run and matched.
 
         Returns:
             A predicate that is True once all downstream replicas have the batch. It raises `Moved`
@@ -454,7 +456,9 @@ class ReplicatedTable:
         replica = local.replica
         owned = arrays if is_owned else [*map(self._copies.copy, arrays)]
         new = replica.receive(
-            Batch(batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes))
+            ChangeBatch(
+                batch.chain_version, 0, batch.prev_index, batch.last_index, tuple(batch.changes)
+            )
         )
         if new is not None and batch.prev_index is None:
             table = self._table()

@@ -77,7 +77,7 @@ from paramserver.shard.replication.messages import (
     StageRows,
     StageRowsReply,
 )
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.rows import OutgoingRows, Piece
 from paramserver.shard.replication.slice_replica import Change
@@ -516,7 +516,7 @@ class Replicator:
         mismatched = len(replayed) < len(replays)
         return await await_response(self._store_batches(request, replayed, mismatched=mismatched))
 
-    async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[Replay, bool]]:
+    async def _replay(self, request: Request[ReplicateSlices]) -> list[tuple[UpdateReplay, bool]]:
         """Recompute the steps and rounds in a replication message, without changing any replica.
 
         Returns:
@@ -588,7 +588,11 @@ class Replicator:
         return replicated
 
     def _store_batches(
-        self, request: Request[ReplicateSlices], replayed: Mapping[int, Replay], *, mismatched: bool
+        self,
+        request: Request[ReplicateSlices],
+        replayed: Mapping[int, UpdateReplay],
+        *,
+        mismatched: bool,
     ) -> HandlerResult:
         """Store a message's batches, and reply once the downstream replicas have them."""
         message = request.message

@@ -28,17 +28,17 @@ other slices. ``RESERVED_ARRAYS`` is the number of arrays set aside for the weig
 """
 
 
-class Vector(NamedTuple):
+class SliceVector(NamedTuple):
     """The part of a solver vector that lies in one slice.
 
-    ``revision`` is the revision of the slice's `Vectors` at which the vector was created.
+    ``revision`` is the revision of the slice's `SliceVectors` at which the vector was created.
     """
 
     array: Floats
     revision: int
 
 
-class Vectors:
+class SliceVectors:
     """One slice's solver vectors, by ID.
 
     Attributes:
@@ -50,11 +50,11 @@ class Vectors:
 
     def __init__(self) -> None:
         self.owner = self.last_request = self.closed_steps = self.revision = 0
-        self._vectors: dict[int, Vector] = {}
+        self._vectors: dict[int, SliceVector] = {}
 
     def __repr__(self) -> str:
         return (
-            f"<Vectors {sorted(self._vectors)} of {self.owner} after {self.last_request} requests>"
+            f"<SliceVectors {sorted(self._vectors)} of {self.owner}, {self.last_request} requests>"
         )
 
     def __len__(self) -> int:
@@ -117,7 +117,9 @@ class Vectors:
 
     def _add(self, created: Mapping[int, Floats]) -> None:
         self.revision += 1
-        self._vectors |= {number: Vector(array, self.revision) for number, array in created.items()}
+        self._vectors |= {
+            number: SliceVector(array, self.revision) for number, array in created.items()
+        }
 
     # Replication
 
@@ -151,7 +153,7 @@ class Vectors:
         previous = self._vectors
         received = iter(ranges)
         self._vectors = {
-            number: Vector(next(received) if included else previous[number].array, revision)
+            number: SliceVector(next(received) if included else previous[number].array, revision)
             for number, revision, included in state.vectors
         }
         self.owner, self.last_request, self.closed_steps, self.revision = state[:4]

@@ -19,7 +19,7 @@ from paramserver.errors import BlobUnavailable, ParamserverError, TryAgain, Unsu
 from paramserver.rpc import ConnectionPool, is_local
 from paramserver.training.blobs.messages import (
     CHUNK_SIZE,
-    Chunk,
+    BlobRange,
     ChunkPending,
     FetchChunk,
 )
@@ -153,7 +153,7 @@ class BlobClient:
         try:
             reply = await self.pool.request(
                 address or self.relay(),
-                FetchChunk(spec.name, Chunk(digest, offset, len(into))),
+                FetchChunk(spec.name, BlobRange(digest, offset, len(into))),
                 timeout=spec.timeout,
                 into=[into] if into else None,
                 attempt=spec.attempt,

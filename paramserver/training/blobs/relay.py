@@ -17,7 +17,7 @@ from paramserver.rpc import Request, Response, collect_handlers, handles
 from paramserver.training.blobs.messages import (
     MAX_PENDING_CHUNKS,
     AwaitWantedChunks,
-    Chunk,
+    BlobRange,
     ChunkPending,
     ChunkReply,
     FetchChunk,
@@ -45,8 +45,8 @@ class _Delivery:
 class _RelayedRun:
     """The relay's state for one run: the chunks that workers want, and the driver's progress."""
 
-    wanted: dict[Chunk, _Delivery] = field(default_factory=dict)
-    cached: dict[Chunk, _Delivery] = field(default_factory=dict)
+    wanted: dict[BlobRange, _Delivery] = field(default_factory=dict)
+    cached: dict[BlobRange, _Delivery] = field(default_factory=dict)
     progress: int = 0
 
 

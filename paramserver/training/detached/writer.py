@@ -33,7 +33,7 @@ from paramserver.errors import (
     TryAgain,
 )
 from paramserver.training.context import PeerContext
-from paramserver.training.detached.messages import Part
+from paramserver.training.detached.messages import FilePart
 from paramserver.training.detached.stored import (
     MANIFEST_FILE,
     PART_BYTES,
@@ -110,19 +110,19 @@ class RunWriter:
         self.directory = directory
         self.transferred = 0
         self.log = stored.log(state)
-        self.returned: Mapping[str, tuple[Part, ...]] = {}
+        self.returned: Mapping[str, tuple[FilePart, ...]] = {}
         self._writing = threading.RLock()
-        self._files: Mapping[str, tuple[Part, ...]] = {}
-        self._parts: dict[str, Part] = {}  # by digest: those that are known to be stored
-        self._seen: dict[str, tuple[tuple[int, ...], tuple[Part, ...]]] = {}
+        self._files: Mapping[str, tuple[FilePart, ...]] = {}
+        self._parts: dict[str, FilePart] = {}  # by digest: those that are known to be stored
+        self._seen: dict[str, tuple[tuple[int, ...], tuple[FilePart, ...]]] = {}
 
-    def read(self, part: Part) -> bytes:
+    def read(self, part: FilePart) -> bytes:
         """Read one piece of a run's file from the storage, and count that as progress."""
         content = self.stored.read_part(part)
         self.transferred += 1
         return content
 
-    def download(self, files: Mapping[str, Iterable[Part]]) -> None:
+    def download(self, files: Mapping[str, Iterable[FilePart]]) -> None:
         """Copy the given files from the storage into the run's local directory."""
         for name, parts in files.items():
             (self.directory / name).parent.mkdir(parents=True, exist_ok=True)
@@ -209,7 +209,7 @@ class RunWriter:
         with contextlib.suppress(StorageFailed):  # a policy may allow writing, but not deleting
             self.stored.delete_unused(state.tenure, used)
 
-    def _upload(self, name: str, file: BinaryIO) -> tuple[Part, ...]:
+    def _upload(self, name: str, file: BinaryIO) -> tuple[FilePart, ...]:
         status = os.fstat(file.fileno())
         identity = status.st_ino, status.st_size, status.st_mtime_ns
         seen, parts = self._seen.get(name, ((), self._files.get(name, ())))
@@ -223,7 +223,9 @@ class RunWriter:
             self._seen[name] = (identity, parts)
         return parts
 
-    def _extend(self, file: BinaryIO, previous: tuple[Part, ...], trusted: int) -> tuple[Part, ...]:
+    def _extend(
+        self, file: BinaryIO, previous: tuple[FilePart, ...], trusted: int
+    ) -> tuple[FilePart, ...]:
         """Store a file, and keep those of its ``previous`` parts with which it still begins.
 
         The first ``trusted`` of them are not compared. The new tail absorbs each last part that is
@@ -244,7 +246,7 @@ class RunWriter:
         pieces = (file.read(min(PART_BYTES, size - at)) for at in range(offset, size, PART_BYTES))
         return (*kept, *map(self._write, filter(None, pieces)))
 
-    def _write(self, content: bytes) -> Part:
+    def _write(self, content: bytes) -> FilePart:
         part = part_of(content, self.state.tenure)
         if part.digest not in self._parts:
             self.stored.write_part(part, content)

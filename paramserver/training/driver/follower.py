@@ -46,7 +46,7 @@ class Rewound(Exception):
     """
 
 
-class Follower:
+class FileFollower:
     """The part of a follow run's driver that has each new file learned, and saves a version after it.
 
     Each attempt has its own follower, which is idle during the first fit.

@@ -24,7 +24,7 @@ from paramserver.checkpoint import (
 from paramserver.config import ScriptRunSpec, TableRunSpec, TableSpec
 from paramserver.errors import BadCheckpoint
 from paramserver.training.feed import Feed
-from paramserver.training.task import BaseTask, ReplicaTask, S_co, Task
+from paramserver.training.task import BaseTask, MemberTask, S_co, Task
 
 if TYPE_CHECKING:
     from paramserver.checkpoint import OptimizerState
@@ -293,7 +293,7 @@ class ScriptPlan(BasePlan[ScriptRunSpec]):
         script: The path and arguments of the script, as its user gave them.
     """
 
-    task: ReplicaTask
+    task: MemberTask
     script: tuple[str, ...] = ()
 
     @property

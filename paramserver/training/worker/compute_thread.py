@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class Examples(NamedTuple):
+class SparseExamples(NamedTuple):
     """Identifies the examples of one call of a `SparseCompute`, and the rows to read for them.
 
     Attributes:
@@ -124,7 +124,7 @@ class ComputeThread:
         """The `Window.data` that `use_data` was last asked for."""
         self._has_data = True
         self._has_reader = False
-        self._ahead: tuple[Examples, asyncio.Future[RowCall]] | None = None
+        self._ahead: tuple[SparseExamples, asyncio.Future[RowCall]] | None = None
 
     def run(self, function: Callable[..., T], *arguments: object) -> Awaitable[T]:
         """Run blocking numerical work on the compute thread."""
@@ -144,7 +144,7 @@ class ComputeThread:
             await self.run(cast(FollowCompute, self.compute).use_data, data)
             self._has_data = True
 
-    async def pull_rows(self, examples: Examples) -> RowCall | None:
+    async def pull_rows(self, examples: SparseExamples) -> RowCall | None:
         """Pull the rows that examples are known to need, for `train` or `evaluate`.
 
         Returns:
@@ -165,7 +165,7 @@ class ComputeThread:
         await self._rows.prefetch(call)
         return call
 
-    def plan_ahead(self, examples: Examples) -> None:
+    def plan_ahead(self, examples: SparseExamples) -> None:
         """Start to read the row ids of the examples that will probably be passed to `pull_rows` next.
 
         The rows themselves are not pulled before that call, so a wrong guess does not affect any
@@ -183,7 +183,7 @@ class ComputeThread:
             if not planning.cancel() and not planning.cancelled():
                 planning.exception()
 
-    def _plan(self, examples: Examples) -> RowCall:
+    def _plan(self, examples: SparseExamples) -> RowCall:
         """Ask the `Compute` for the row ids of some examples, and sort them, on the compute thread."""
         assert self._rows is not None
         split, epoch, span, step, info = examples

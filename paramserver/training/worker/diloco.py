@@ -48,7 +48,7 @@ from paramserver.config import MAX_STEPS_PER_CALL
 from paramserver.errors import NonFinite
 from paramserver.scheduler import MAX_RESERVED
 from paramserver.scheduler.messages import RangeDone, SyncProgress, SyncState, TrainRange
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.shard.messages import RoundRules
 from paramserver.training.task import StepResult
 from paramserver.training.worker.trainer import Trainer
@@ -283,7 +283,7 @@ class DilocoTrainer(Trainer):
             session.pushed = max(session.pushed, sync)  # only now, because the thread may hang
             self._report_now.set()
 
-    def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | Encoded:
+    def _change_of(self, fragment: Fragment, shared: Floats) -> Floats | EncodedGradient:
         """Return the fragment's outer gradient, which is the shared weights minus the local ones.
 
         The difference overwrites ``shared``, which is not needed again until the next pull refills it.
@@ -303,7 +303,13 @@ class DilocoTrainer(Trainer):
         return slice(span.start, middle), slice(middle, span.stop)
 
     async def _exchange(
-        self, session: _Session, sync: int, change: Floats | Encoded, examples: int, *, last: bool
+        self,
+        session: _Session,
+        sync: int,
+        change: Floats | EncodedGradient,
+        examples: int,
+        *,
+        last: bool,
     ) -> None:
         fragment = session.fragment(sync)
 

@@ -32,7 +32,7 @@ from paramserver.shard import Shard
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp.trainer import BspTrainer
-from paramserver.training.worker.compute_thread import ComputeThread, Examples
+from paramserver.training.worker.compute_thread import ComputeThread, SparseExamples
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
@@ -229,7 +229,7 @@ class RunWorker:
         span = Span(work.start, work.stop)
         split = cast(Split, work.split)
         try:
-            rows = await self._thread.pull_rows(Examples(split, 0, span, work.step))
+            rows = await self._thread.pull_rows(SparseExamples(split, 0, span, work.step))
             result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
         except StepPassed:
             return

@@ -27,11 +27,11 @@ from paramserver.scheduler.messages import (
     Ack,
     Heartbeat,
     Leave,
+    MemberProgress,
     MicrobatchDone,
     PushCounts,
     RangeDone,
     RangeEvaluated,
-    ReplicaProgress,
     Report,
     RequestPull,
     Speed,
@@ -76,7 +76,7 @@ class PendingReport:
     fatal_cause: str | None = None
     sync: SyncProgress | None = None
     full_shard: str | None = None
-    replica: ReplicaProgress | None = None
+    member: MemberProgress | None = None
 
     def record_fatal_error(self, error: Exception) -> None:
         """Record for the next report that ``error`` keeps this worker from working on the run."""

@@ -32,7 +32,7 @@ from paramserver.client import (
 )
 from paramserver.cluster import STAGED_COPIES, Member
 from paramserver.errors import ParamserverError
-from paramserver.shard import Encoded, ErrorFeedback, SliceCodec
+from paramserver.shard import EncodedGradient, ErrorFeedback, SliceCodec
 from paramserver.shard.messages import (
     Pull,
     PullReply,
@@ -155,7 +155,7 @@ class WorkerTable(TableClient):
 
     def encode(
         self, gradient: Floats, slices: Sequence[int] | None = None, *, feedback: bool = True
-    ) -> Floats | Encoded:
+    ) -> Floats | EncodedGradient:
         """Compress slices of a gradient for one push, with error feedback.
 
         This method blocks. Any thread may call it, but only one at a time.

@@ -16,7 +16,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 from pydantic import BaseModel
 from typing_extensions import is_typeddict
 
-from nodes.builtin.data.blocks.manifest import Manifest as DataManifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.following import file_log
 from nodes.builtin.data.pipeline.fitted import FittedPipeline
 from nodes.builtin.models import file as model_file
@@ -39,7 +39,7 @@ from paramserver.training.driver import rollback
 from tests.harness.messages import message_classes
 from tests.harness.releases.lists import ANY_DEFAULT, Entries, Sections
 
-_RUN_INPUTS = {"recipe": Recipe, "dataset": DataManifest, "pipeline": FittedPipeline}
+_RUN_INPUTS = {"recipe": Recipe, "dataset": DatasetManifest, "pipeline": FittedPipeline}
 STORED: dict[str, dict[str, type]] = {
     model_file.FORMAT.tag: {"model": model_file._ModelInfo, "pipeline": FittedPipeline},
     manifest.FORMAT.tag: {

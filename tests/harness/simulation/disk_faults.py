@@ -37,7 +37,7 @@ from paramserver.checkpoint.manifest import Manifest, Version
 from paramserver.checkpoint.retention import Retention
 from paramserver.checkpoint.runs.checkpointer import Checkpointer
 from paramserver.checkpoint.runs.saved import MODEL_FILE, Checkpoint
-from paramserver.checkpoint.storage.directory import MARKER, View, marker
+from paramserver.checkpoint.storage.directory import MARKER, Subdirectory, marker
 from paramserver.checkpoint.tables.catalog import roll_back
 from paramserver.client.table import TableClient
 from paramserver.config.spec.run import TableRunSpec
@@ -194,7 +194,7 @@ class _Subject(logging.Handler, ABC):
         self.events = events
         self.loop = disk.loop
         self.oracle = disk.oracle
-        self.storage = View(disk, "", "right")
+        self.storage = Subdirectory(disk, "", "right")
         disk.files[MARKER] = marker("right")
         self.messages: list[str] = []
         self.has_checkpoints = asyncio.Event()

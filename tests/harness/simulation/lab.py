@@ -13,7 +13,7 @@ from paramserver.cluster.messages import CreateTable
 from paramserver.config.spec.run import TableRunSpec
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import Optimizer, TableSpec
-from paramserver.scheduler.machine.run import Run
+from paramserver.scheduler.machine.run import BaseRun
 from tests.harness.simulation.cluster import Cluster
 from tests.harness.simulation.loop import SimulatedLoop
 from tests.harness.simulation.network import Fabric, Uplink
@@ -84,7 +84,7 @@ class Lab:
         return {int(m.name[-1]) for chain in self.map.chains for m in chain.all_members}
 
     @property
-    def run(self) -> Run:
+    def run(self) -> BaseRun:
         """The state of the run at its scheduler."""
         scheduler = self.map.scheduler(RUN.name)
         assert scheduler is not None

@@ -17,7 +17,7 @@ from paramserver.shard.dense.steps import StepWork
 from paramserver.shard.jobs import Job
 from paramserver.shard.messages import SliceVersion
 from paramserver.shard.replication.messages import SliceBatch, StepUpdate
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicated_table import ReplicatedTable
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.shard.rounds.state import RoundWork
@@ -42,7 +42,7 @@ class ReplayChecker:
         self._fail = fail
         self._events = events
         self._fault_rate = self._rng.choice(FAULT_RATES)
-        self._spoiled: dict[int, Replay] = {}
+        self._spoiled: dict[int, UpdateReplay] = {}
         self._states: dict[tuple[str, int, int, int], set[bytes]] = {}
         """The weights and state that primaries have produced, by table, attempt, slice and update."""
 
@@ -67,7 +67,9 @@ class ReplayChecker:
                     work.table, [slice_ for slice_ in work._closing if slice_.n > before[slice_]]
                 )
 
-        async def on_replay(replicator: Replicator, request: Any) -> list[tuple[Replay, bool]]:
+        async def on_replay(
+            replicator: Replicator, request: Any
+        ) -> list[tuple[UpdateReplay, bool]]:
             results = await replay_all(replicator, request)
             for replay, matches in results:
                 kind = "step" if isinstance(replay.source.update, StepUpdate) else "round"
@@ -91,8 +93,10 @@ class ReplayChecker:
         with (
             mock.patch.object(RoundWork, "finish", on_round),
             mock.patch.object(StepWork, "finish", on_step),
-            mock.patch.object(Replay, "_apply_step", self._faulty(Replay._apply_step)),
-            mock.patch.object(Replay, "_apply_round", self._faulty(Replay._apply_round)),
+            mock.patch.object(UpdateReplay, "_apply_step", self._faulty(UpdateReplay._apply_step)),
+            mock.patch.object(
+                UpdateReplay, "_apply_round", self._faulty(UpdateReplay._apply_round)
+            ),
             mock.patch.object(Replicator, "_replay", on_replay),
             mock.patch.object(ReplicatedTable, "receive", on_receive),
             mock.patch.object(StepPush, "_pull_backup", on_pull),
@@ -100,7 +104,7 @@ class ReplayChecker:
             yield
 
     def _faulty(self, apply: Callable[..., None]) -> Callable[..., None]:
-        def on_apply(replay: Replay, *arguments: Any) -> None:
+        def on_apply(replay: UpdateReplay, *arguments: Any) -> None:
             apply(replay, *arguments)
             if self._rng.random() < self._fault_rate:
                 self._spoiled[id(replay)] = replay

@@ -24,7 +24,7 @@ from paramserver.client.results import PushResult
 from paramserver.config.spec.run import DilocoSpec, TableRunSpec
 from paramserver.config.spec.table import CodecName, Compression, Optimizer, shadow_bytes
 from paramserver.shard.compression.shadows import NO_SHADOW, Shadow, SliceShadows
-from paramserver.shard.compression.slices import Encoded, SliceCodec
+from paramserver.shard.compression.slices import EncodedGradient, SliceCodec
 from paramserver.shard.jobs import Job, Merge
 from paramserver.shard.messages import RoundRules
 from paramserver.shard.rounds import state as rounds
@@ -295,13 +295,18 @@ class Ledger:
             yield
 
     def _record_push(
-        self, client: WorkerTable, push: PushId, index: int, values: Floats | Encoded, examples: int
+        self,
+        client: WorkerTable,
+        push: PushId,
+        index: int,
+        values: Floats | EncodedGradient,
+        examples: int,
     ) -> None:
         """Check that a push holds the steps on its examples and nothing else, such as a rebase."""
         spec = self._spec
         unit = RATE_UNIT / self._spec.batch_size
         sent = change = self._changes.pop((client, index))
-        if isinstance(values, Encoded):
+        if isinstance(values, EncodedGradient):
             sent = SliceCodec(spec.table).decode([index], np.asarray(values.of([index])))
         exact = (change / unit).round() * unit
         trained = np.floor(exact * spec.batch_size).sum() * spec.examples / len(exact)

@@ -55,7 +55,7 @@ class UnlikeThreads(Threads):
                 table.update(own)
 
     def results(self, script: Callable[[str], Any], older: str, younger: str) -> list[Any]:
-        """Call ``script`` with the device ``older`` in the founder, and ``younger`` in the others."""
+        """Call ``script`` on ``older`` in the first worker, and ``younger`` in the others."""
         workers = self.run(lambda name: script(older if name == "a" else younger))
         return [worker.result() for worker in workers.values()]
 

@@ -154,7 +154,7 @@ def test_a_checkpoint_before_a_barrier_is_written_although_its_writer_dies(
 
 @pytest.mark.long  # an earlier test kills workers, and test_torch_runs.py joins and resumes
 @pytest.mark.usefixtures("no_orphans")
-def test_kills_a_late_joiner_and_a_resume_change_no_bit_and_no_file(
+def test_kills_a_newcomer_and_a_resume_change_no_bit_and_no_file(
     tmp_path: Path, references: Any
 ) -> None:
     result = train_with_faults(tmp_path, SCRIPT, "saving")

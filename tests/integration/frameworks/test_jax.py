@@ -25,7 +25,7 @@ from types import SimpleNamespace
 from nodes.frameworks.jax.gradients import JaxGradients
 from nodes.frameworks.jax.state import JAX, Params
 from nodes.frameworks.loop.script import script_of
-from nodes.frameworks.state import ScriptState, Snapshot, export_model
+from nodes.frameworks.state import OpenState, ScriptState, export_model
 from paramserver.errors import ParamserverError, UserError
 from paramserver.jax import JaxRun, prepare
 from tests.harness.gate import Gate
@@ -262,15 +262,15 @@ def test_any_pytree_reaches_another_worker(tmp_path: Path) -> None:
         state.variables.train = TrainState(params, rest, tx)
         return state, lambda: model  # a local variable would be saved too
 
-    donor, trained = build(5)
-    joiner, model = build(0)
-    donor.save(tmp_path / "state", None)
-    joiner.load(Snapshot(tmp_path / "state", JAX), final=True)
-    assert joiner.checksums() == donor.checksums()
-    assert joiner.variables.train.tx != donor.variables.train.tx
+    source, trained = build(5)
+    newcomer, model = build(0)
+    source.save(tmp_path / "state", None)
+    newcomer.load(OpenState(tmp_path / "state", JAX), final=True)
+    assert newcomer.checksums() == source.checksums()
+    assert newcomer.variables.train.tx != source.variables.train.tx
     assert model().inner.deterministic
-    ours = (joiner.variables.train, model())
-    theirs = (donor.variables.train, trained())
+    ours = (newcomer.variables.train, model())
+    theirs = (source.variables.train, trained())
     for own, other in zip(jax.tree.leaves(ours), jax.tree.leaves(theirs), strict=True):
         assert jax.typeof(own) == jax.typeof(other)
         assert np.all(own == other)

@@ -21,7 +21,7 @@ from paramserver.base.arrays import Floats
 from paramserver.client.steps import StepPush
 from paramserver.shard.dense.sums import Staging
 from paramserver.shard.handlers import steps as step_handlers
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.shard.replication.replicator import Replicator
 from paramserver.training.result import Result
 from paramserver.training.task import MicrobatchInfo, StepResult
@@ -254,16 +254,16 @@ async def test_mismatch_falls_back_to_the_full_state_and_shows_in_health(
 ) -> None:
     recipe = recipe_with(PLAIN)
     seen = threading.Event()
-    run = Replay.run
+    run = UpdateReplay.run
 
-    def miscomputing(replay: Replay, *runners: Any) -> bool:
+    def miscomputing(replay: UpdateReplay, *runners: Any) -> bool:
         return run(replace(replay, old=[2 * array for array in replay.old]), *runners)
 
     def hold(_: str, compute: Any, out: Floats, info: MicrobatchInfo) -> Any:
         assert info.step < 4 or seen.wait(60)
         return compute()
 
-    monkeypatch.setattr(Replay, "run", miscomputing)
+    monkeypatch.setattr(UpdateReplay, "run", miscomputing)
     async with training(recipe, tmp_path, hold, both=2, hosts=2) as (running, task):
 
         def problems() -> list[Any]:

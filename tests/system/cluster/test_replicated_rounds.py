@@ -15,9 +15,9 @@ from paramserver.base.identity import new_identity
 from paramserver.client.connect import Client, open_client
 from paramserver.config.spec.table import Compression, Optimizer, TableSpec
 from paramserver.peer.peer import Peer
-from paramserver.shard.compression.slices import Encoded, SliceCodec
+from paramserver.shard.compression.slices import EncodedGradient, SliceCodec
 from paramserver.shard.messages import RoundRules
-from paramserver.shard.replication.replay import Replay
+from paramserver.shard.replication.replay import UpdateReplay
 from paramserver.training.worker.table import WorkerTable
 from paramserver_kernels.factory import open_optimizer_device
 from tests.harness.cluster import SECRET, cluster, until
@@ -74,7 +74,7 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
             for table, examples in zip(tables, (3, 1), strict=True):
                 await table.pull()
                 values = sent = table.encode(rng.standard_normal(SIZE, np.float32))
-                if isinstance(sent, Encoded):
+                if isinstance(sent, EncodedGradient):
                     every = range(spec.slices)
                     values = SliceCodec(spec).decode(every, np.frombuffer(sent.of(every), np.uint8))
                 mean += np.asarray(values) * examples / 4
@@ -94,8 +94,10 @@ async def test_chain_of_three_gets_the_pushes_and_survives_two_failovers(
         assert counted(shards, "mismatched_updates") == 0
 
         with monkeypatch.context() as patch:
-            run = Replay.run
-            patch.setattr(Replay, "run", lambda own, *on: run(replace(own, old=own.old[::-1]), *on))
+            run = UpdateReplay.run
+            patch.setattr(
+                UpdateReplay, "run", lambda own, *on: run(replace(own, old=own.old[::-1]), *on)
+            )
             assert await merge() == update + links * full
         assert counted(shards, "mismatched_updates") == spec.slices
         assert await merge() == links * update

@@ -204,11 +204,11 @@ def test_a_replica_that_joins_a_busy_slice_does_not_block_its_pushes(
 
     async def test(cluster: Cluster, client: Client) -> None:
         loop = cluster.fabric.loop
-        primary, joiner = cluster.members
+        primary, joining = cluster.members
         table = await client.create_sparse_table("t", dim=8, slices=1, **SUMS)
         await table.push(np.arange(len(expected)), -np.ones((len(expected), 8)))
-        cluster.fabric.uplinks.append(Uplink({joiner.name}, 0.0, 100_000))
-        joiner.start()
+        cluster.fabric.uplinks.append(Uplink({joining.name}, 0.0, 100_000))
+        joining.start()
         view = (await primary.running()).view
         longest = 0.0
         deadline = loop.time() + 60

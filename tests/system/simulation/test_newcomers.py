@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.training.replica.replica import ScriptReplica
+from paramserver.training.member.member import ScriptMember
 from tests.harness.simulation.scripts.run import ScriptRun
 from tests.system.simulation.test_scripts import attempts_of, kinds, lose_main, messages, train
 
@@ -22,9 +22,9 @@ class Steps:
     times: dict[int, float] = field(default_factory=dict)
     members: dict[int, int] = field(default_factory=dict)
 
-    async def __call__(self, run: ScriptRun, replica: ScriptReplica, step: int) -> None:
+    async def __call__(self, run: ScriptRun, member: ScriptMember, step: int) -> None:
         self.times.setdefault(step, run.loop.time())
-        self.members[step] = len(replica.members)
+        self.members[step] = len(member.members)
 
     @property
     def longest(self) -> float:

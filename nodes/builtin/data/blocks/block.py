@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from nodes.builtin.data.blocks.manifest import Manifest
+from nodes.builtin.data.blocks.manifest import DatasetManifest
 from nodes.builtin.data.encoded import Encoded, IdBatch, Rows, Sparse, take
 from nodes.builtin.data.pipeline.scaling import Transform
 from paramserver.base import Floats
@@ -97,7 +97,7 @@ class Block:
         return tensors
 
     @staticmethod
-    def from_tensors(tensors: Tensors, manifest: Manifest) -> Block:
+    def from_tensors(tensors: Tensors, manifest: DatasetManifest) -> Block:
         """Return the examples in a block's file, without copying them."""
         if "text" in tensors:  # one window, and the characters that follow, for every offset
             views = np.lib.stride_tricks.sliding_window_view

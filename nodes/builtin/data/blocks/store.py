@@ -14,7 +14,7 @@ from pathlib import Path
 import xxhash
 
 from nodes.builtin.data.blocks.block import Block
-from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, Manifest
+from nodes.builtin.data.blocks.manifest import HASH_PATTERN, BlockInfo, DatasetManifest
 from nodes.errors import DataError
 from nodes.run import Cache, Reservation
 from paramserver.base import content_hash
@@ -69,7 +69,7 @@ class BlockStore:
         self._cache = cache
         self._room = Reservation(cache)
         self._entry = cache.hold(digest)
-        self.manifest = Manifest.from_bytes(self._read_manifest())
+        self.manifest = DatasetManifest.from_bytes(self._read_manifest())
         self._infos = {info.hash: info for info in self.manifest.blocks}
         self._loading = {name: threading.Lock() for name in self._infos}
         self._verified: dict[str, tuple[int, int]] = {}

@@ -20,7 +20,7 @@ from nodes.builtin.data.pipeline.operations.categories import Hash, OneHot
 from nodes.builtin.data.pipeline.operations.dates import DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds
 from nodes.builtin.data.pipeline.operations.images import EditImages, Normalize
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import SelectSparse, Summarize, Vector
 from nodes.builtin.data.pipeline.operations.numbers import (
     Bucketize,
@@ -52,7 +52,7 @@ ID_KINDS: tuple[Kind, ...] = ("ids", "sparse features")
 """The columns that a sparse model reads as ids."""
 
 
-class Drop(Operation):
+class Drop(ColumnOperation):
     """An operation that removes a column, so that the column does not become a feature."""
 
     accepts = get_args(Kind)
@@ -87,7 +87,7 @@ class Column:
 
     kind: Kind
     source: str
-    steps: tuple[Operation, ...] = ()
+    steps: tuple[ColumnOperation, ...] = ()
 
     @property
     def width(self) -> int:
@@ -97,7 +97,7 @@ class Column:
         return int(self.kind == "feature")
 
 
-def advance(schema: dict[str, Column], operation: Operation) -> list[str]:
+def advance(schema: dict[str, Column], operation: ColumnOperation) -> list[str]:
     """Update the columns in ``schema`` as ``operation`` changes them, and return the new names.
 
     Raises:
@@ -372,7 +372,9 @@ class FittedPipeline(Section):
         return _concatenate(parts, first or None) if first or self.sparse else None
 
 
-def apply_operation(operation: Operation, values: dict[str, Value], report: ValueCounts) -> None:
+def apply_operation(
+    operation: ColumnOperation, values: dict[str, Value], report: ValueCounts
+) -> None:
     """Apply an operation to the columns ``values`` in place."""
     value = values[operation.column]
     if operation.output == operation.column:

@@ -38,7 +38,7 @@ from nodes.builtin.data.pipeline.operations import (
     numbers,
     text,
 )
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import (
     FEATURE_KINDS,
     Ints,
@@ -56,7 +56,7 @@ ID_SAMPLE_ROWS = 1000
 MAX_REPEATED_ROWS = 200_000
 """The largest sum of whole sample weights up to which `_count_repeats` takes them as they are."""
 
-FITTERS: dict[StepType, type[Operation]] = {
+FITTERS: dict[StepType, type[ColumnOperation]] = {
     step: operation
     for operation in get_args(get_args(AnyOperation)[0])
     for step in get_args(operation.model_fields["type"].annotation)
@@ -190,13 +190,13 @@ class _Fitter:
             for name, array in self._sample.items()
         }
         self._values: dict[str, Value] = {}
-        self._operations: list[Operation] = []
+        self._operations: list[ColumnOperation] = []
         self.notes: list[str] = []
         self.inputs: dict[str, Input] = {}
         self.schema: dict[str, Column] = {}
         self.left_out: list[str] = []
 
-    def take_operations(self) -> tuple[Operation, ...]:
+    def take_operations(self) -> tuple[ColumnOperation, ...]:
         """Return the operations added since the last call."""
         operations = self._operations
         self._operations = []

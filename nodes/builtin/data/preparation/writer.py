@@ -18,7 +18,7 @@ from nodes.builtin.data.blocks.block import Block
 from nodes.builtin.data.blocks.manifest import (
     SPLITS,
     BlockInfo,
-    Manifest,
+    DatasetManifest,
     SplitInfo,
     SplitName,
     TargetSummary,
@@ -33,7 +33,7 @@ from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Cache, Progress, Reservation
+from nodes.run import Cache, ProgressDisplay, Reservation
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver.operating_system import allowed_cores
@@ -272,7 +272,7 @@ class BlockWriter:
         low = math.inf
         high = -math.inf
         moments = None
-        with Progress(f"shuffling {self._name}", self._scatter.rows) as progress:
+        with ProgressDisplay(f"shuffling {self._name}", self._scatter.rows) as progress:
             for block in self._training_blocks():
                 self._blocks["train"].append(block.info)
                 self._weights["train"] += block.weights
@@ -325,7 +325,9 @@ class BlockWriter:
             )
         return min(ends), max(ends)
 
-    def _manifest(self, feature_range: tuple[float, float], moments: Moments | None) -> Manifest:
+    def _manifest(
+        self, feature_range: tuple[float, float], moments: Moments | None
+    ) -> DatasetManifest:
         assert self._layout is not None
         schema = self._schema
         reconstruct = self._config.reconstruct
@@ -335,7 +337,7 @@ class BlockWriter:
             )
         elif moments and schema.task == "regression" and self._config.standardize_target:
             schema = replace(schema, target=schema.target or moments.scale())
-        return Manifest(
+        return DatasetManifest(
             data_schema=schema,
             splits={
                 split: SplitInfo(

@@ -18,7 +18,7 @@ from nodes.builtin.data.pipeline.defaults import MAX_CATEGORIES, MAX_TOKENS
 from nodes.builtin.data.pipeline.fitted import FittedPipeline, FittedStep, advance, apply_operation
 from nodes.builtin.data.pipeline.inputs import Input
 from nodes.builtin.data.pipeline.operations.categories import OneHot
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import SelectSparse
 from nodes.builtin.data.pipeline.operations.numbers import Impute, Scale
 from nodes.builtin.data.pipeline.operations.text import TfIdf
@@ -38,7 +38,7 @@ from nodes.builtin.data.tabular.selection import (
 from nodes.errors import DataError
 from paramserver.base import echo
 
-Chain = tuple[Input, list[Operation]]
+Chain = tuple[Input, list[ColumnOperation]]
 """An input column, and the operations that derive from it."""
 
 
@@ -230,8 +230,13 @@ def _extend(chain: Chain, column: pa.ChunkedArray, config: DataConfig, *, sparse
 
 
 def _additions(
-    old: Operation, value: Any, chain: Sequence[Operation], config: DataConfig, *, sparse: bool
-) -> list[Operation]:
+    old: ColumnOperation,
+    value: Any,
+    chain: Sequence[ColumnOperation],
+    config: DataConfig,
+    *,
+    sparse: bool,
+) -> list[ColumnOperation]:
     """Return the operations that replace ``old``, and that also encode what is new in ``value``."""
     if not isinstance(old, OneHot | TfIdf | SelectSparse):
         return [old]

@@ -21,7 +21,7 @@ from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import Schema, TabularSchema
 from nodes.builtin.data.tabular.image_paths import ImagePaths
-from nodes.builtin.data.tabular.rows import Encode, RowReader, Target
+from nodes.builtin.data.tabular.rows import ChunkReader, Encode, Target
 from nodes.builtin.data.tabular.selection import (
     find_inputs,
     has_names,
@@ -122,7 +122,7 @@ def read_as_trained(
     text += labels if schema.task == "classification" else ()
     exact = [one.name for one in inputs if not one.is_plain_number]
 
-    def chunks(reader: RowReader) -> Iterator[tuple[Encoded, Labels | None]]:
+    def chunks(reader: ChunkReader) -> Iterator[tuple[Encoded, Labels | None]]:
         for complete in reader.chunks(width):
             chunk, y = reader.labels(complete) if labels else (complete, None)
             if len(chunk):
@@ -142,7 +142,7 @@ def read_as_trained(
             target = replace(target, weights=weights)
             if (count := target.outputs) != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
-        reader = RowReader(data, names, inputs, target, options.config, counts=options.counts)
+        reader = ChunkReader(data, names, inputs, target, options.config, counts=options.counts)
         yield ModelInputs(data.rows, chunks(reader))
 
 

@@ -135,7 +135,7 @@ class Chunk:
         return Chunk(self.batch.filter(~mask), self.positions[~mask]) if mask.any() else self
 
 
-class RowReader:
+class ChunkReader:
     """Reads tabular data once, applying `data.missing` and `data.on_error`.
 
     Args:

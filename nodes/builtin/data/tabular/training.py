@@ -47,7 +47,7 @@ from nodes.builtin.data.tabular.model_inputs import (
     reading_as_trained,
 )
 from nodes.builtin.data.tabular.opening import open_split
-from nodes.builtin.data.tabular.rows import Chunk, RowReader, Target
+from nodes.builtin.data.tabular.rows import Chunk, ChunkReader, Target
 from nodes.builtin.data.tabular.selection import (
     choose_features,
     describe_column,
@@ -62,7 +62,7 @@ from nodes.builtin.data.tabular.split_leaks import (
     splits_at_random,
 )
 from nodes.errors import DataError
-from nodes.run import FIT_SAMPLE_STREAM, Cache, Progress, random_words
+from nodes.run import FIT_SAMPLE_STREAM, Cache, ProgressDisplay, random_words
 from paramserver.base import Doubles, Floats, echo, suppress_echo
 
 SAMPLE_ROWS = 200_000
@@ -82,7 +82,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
     _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
-        with Progress(f"reading {name}") as progress:
+        with ProgressDisplay(f"reading {name}") as progress:
             known = base.schema.tabular if base else None
             options = replace(
                 reading_as_trained(known, config), scratch=scratch, progress=progress.update
@@ -375,7 +375,7 @@ class _TrainingRows:
         """Preprocess every valid row with ``pipeline``, and pass it to ``writer`` with its split."""
         reader = self._reader()
         encode = pipeline_encoder(pipeline, paths)
-        with Progress(f"preparing {self.name}", int(self.counts.sum())) as progress:
+        with ProgressDisplay(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)
                 writer.add(splits[valid], reader.weigh(x, chunk, valid), y[valid])
@@ -424,7 +424,7 @@ class _TrainingRows:
         return sample, np.concatenate(weights) if weights else None
 
     def _assigned(
-        self, reader: RowReader, dense_width: int = 1
+        self, reader: ChunkReader, dense_width: int = 1
     ) -> Iterator[tuple[Chunk, Labels, npt.NDArray[np.uint8]]]:
         """Yield chunks of valid rows, with each row's label and the split that it is assigned to."""
         splitter = self._splitter()
@@ -446,12 +446,12 @@ class _TrainingRows:
             chunk, _ = reader.labels(complete)
             yield chunk.positions, self._split_column.read(chunk.batch)
 
-    def _reader(self) -> RowReader:
+    def _reader(self) -> ChunkReader:
         inputs = [one.input for one in self.formats.values()]
         for index, one in enumerate(inputs):
             if one.is_plain_number and one.name in self._ids:  # a word among them is no bad cell
                 inputs[index] = Input(name=one.name, kind="id", numeric=True)
-        return RowReader(
+        return ChunkReader(
             self.data,
             self.features,
             inputs,

@@ -24,7 +24,7 @@ from nodes.builtin.inference.serving.costs import (
     RequestTooLarge,
 )
 from nodes.builtin.inference.trained import Predictions, TrainedModel
-from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, Forward
+from nodes.builtin.models.forward import MAX_BATCH_ROWS, EngineForward, ForwardPass
 from nodes.errors import DataError, ModelError
 from paramserver.base import Floats, suppress_echo
 from paramserver.config import is_deeper
@@ -67,7 +67,7 @@ class Predictor:
         ModelError: The model cannot be served.
     """
 
-    def __init__(self, trained: TrainedModel, forward: Forward | None = None) -> None:
+    def __init__(self, trained: TrainedModel, forward: ForwardPass | None = None) -> None:
         trained.require_one_prediction_per_row()
         trained.require_raw_columns()
         self._options = trained.input_options()

@@ -39,7 +39,7 @@ class Ref(NamedTuple):
     output: int
 
 
-class Call(NamedTuple):
+class LayerCall(NamedTuple):
     """One application of a layer in a Functional model.
 
     Attributes:
@@ -71,7 +71,7 @@ class KerasLayer:
     name: str
     options: dict[str, Any]
     layers: list[KerasLayer] = field(default_factory=list)
-    calls: list[Call] = field(default_factory=list)
+    calls: list[LayerCall] = field(default_factory=list)
     weights: Weights = field(default_factory=list)
 
     def walk(self) -> Iterator[KerasLayer]:
@@ -161,7 +161,7 @@ def references(value: Any) -> list[Ref]:
     return [ref for item in value for ref in references(item)]
 
 
-def _call(node: Any, operations: dict[str, Any]) -> Call:
+def _call(node: Any, operations: dict[str, Any]) -> LayerCall:
     if isinstance(node, dict):  # Keras 3
         inputs = node["args"]
         arguments = dict(node.get("kwargs", {}))
@@ -179,7 +179,9 @@ def _call(node: Any, operations: dict[str, Any]) -> Call:
     mask = None if masks is None else _mask_source(masks, operations)
     if masks is not None and mask is None:
         arguments["mask"] = "a computed tensor"
-    return Call(refs, {key: value for key, value in arguments.items() if value is not None}, mask)
+    return LayerCall(
+        refs, {key: value for key, value in arguments.items() if value is not None}, mask
+    )
 
 
 def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] | None:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nodes.builtin.interop.keras import layers, recurrent, spatial
-from nodes.builtin.interop.keras.config import MODELS, Call, KerasLayer, Ref, references
-from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, Network, Tensor
+from nodes.builtin.interop.keras.config import MODELS, KerasLayer, LayerCall, Ref, references
+from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, ConvertedNetwork, Tensor
 from nodes.builtin.models.graph import INPUT_NAME, MAX_LAYERS
 from nodes.errors import ModelError
 
@@ -18,7 +18,7 @@ MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError
 """The exceptions that the converters raise when a configuration has the wrong structure."""
 
 
-def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def convert(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
     """Add a Keras layer or model to `net`, and return its outputs.
 
     Raises:
@@ -39,7 +39,7 @@ def convert(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[T
     return outputs
 
 
-def _dispatch(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def _dispatch(net: ConvertedNetwork, layer: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
     if layer.kind == "Sequential":
         for inner in layer.layers:
             inputs = convert(net, inner, inputs)
@@ -59,7 +59,7 @@ def _dispatch(net: Network, layer: KerasLayer, inputs: Sequence[Tensor]) -> list
     return [y]
 
 
-def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
+def _functional(net: ConvertedNetwork, model: KerasLayer, inputs: Sequence[Tensor]) -> list[Tensor]:
     shared = {layer.name for layer in model.layers if len(layer.calls) > 1}
 
     def key(ref: Ref) -> tuple[str, int]:
@@ -69,7 +69,7 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
     def read(ref: Ref) -> Tensor:
         return results[key(ref)][ref.output]
 
-    def needs(call: Call) -> list[Ref]:
+    def needs(call: LayerCall) -> list[Ref]:
         return [*call.inputs, *([call.mask[0]] if call.mask else [])]
 
     refs = references(model.options["input_layers"])
@@ -95,7 +95,7 @@ def _functional(net: Network, model: KerasLayer, inputs: Sequence[Tensor]) -> li
     return [read(ref) for ref in references(model.options["output_layers"])]
 
 
-def _time_distributed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _time_distributed(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     (inner,) = layer.layers
     steps, *shape = x.shape
     # With a fixed batch size, some versions of Keras repeat the last output in masked steps.
@@ -109,7 +109,9 @@ def _time_distributed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     if inner.kind == "Dense":
         inner.name = layer.name
         return convert(net, inner, [x])[0]
-    block = Network(net.version, net.theano, net.notes, frozen=net.frozen, inference=net.inference)
+    block = ConvertedNetwork(
+        net.version, net.theano, net.notes, frozen=net.frozen, inference=net.inference
+    )
     (y,) = convert(block, inner, [Tensor.plain(INPUT_NAME, shape)])
     order = (0, *(axis + 1 for axis in y.order))
     x = net.arrange(x)

@@ -60,7 +60,7 @@ class Tensor:
 
 
 @dataclass
-class Network:
+class ConvertedNetwork:
     """Collects the converted layers and weights of a Keras model, or of a time-distributed block.
 
     Attributes:

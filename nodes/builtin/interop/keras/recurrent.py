@@ -16,7 +16,7 @@ from nodes.builtin.interop.keras.layers import (
     off,
     take,
 )
-from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, Network, Tensor
+from nodes.builtin.interop.keras.network import UNCERTAIN_MASK, ConvertedNetwork, Tensor
 from nodes.builtin.interop.keras.support import ACTIVATIONS
 
 _CELLS = {"SimpleRNN": ("rnn", 1), "GRU": ("gru", 3), "LSTM": ("lstm", 4)}
@@ -47,7 +47,7 @@ def _weights(layer: KerasLayer, features: int) -> dict[str, npt.NDArray[Any]]:
     return weights
 
 
-def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _direction(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Add a recurrent layer, or one direction of a bidirectional layer, to `net`.
 
     The output's time steps are in the same order as the input's, even if the layer runs backward.
@@ -79,7 +79,7 @@ def _direction(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return Tensor.plain(y.name, [options["units"]])
 
 
-def _recurrent(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _recurrent(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     y = _direction(net, layer, x)
     if x.mask and layer.options.get("zero_output_for_mask"):
         if not y.mask:
@@ -89,7 +89,7 @@ def _recurrent(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return net.add("flip", y, axis=0) if is_reversed else y  # Keras does not flip the mask
 
 
-def _bidirectional(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _bidirectional(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     directions = [bool(inner.options.get("go_backwards")) for inner in layer.layers]
     if directions != [False, True] or any(inner.kind not in _CELLS for inner in layer.layers):
         raise layer.error("only a forward and a backward SimpleRNN, GRU or LSTM are supported")

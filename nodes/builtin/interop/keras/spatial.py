@@ -12,7 +12,7 @@ import numpy.typing as npt
 
 from nodes.builtin.interop.keras.config import KerasLayer
 from nodes.builtin.interop.keras.layers import Converter, add_activated, finish, has_bias, take
-from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.network import ConvertedNetwork, Tensor
 
 
 def _rank(layer: KerasLayer) -> int:
@@ -38,7 +38,7 @@ def _sizes(layer: KerasLayer, key: str, default: Any = 1) -> list[int]:
 
 
 def _window(
-    net: Network, layer: KerasLayer, x: Tensor, size: list[int], stride: list[int]
+    net: ConvertedNetwork, layer: KerasLayer, x: Tensor, size: list[int], stride: list[int]
 ) -> tuple[Tensor, list[int], dict[str, Any]]:
     """Translate the sliding window of a Keras convolution or pooling layer.
 
@@ -65,7 +65,7 @@ def _window(
     return x, output, keys | {"padding": "same" if padding == "same" else None}
 
 
-def _pad(net: Network, x: Tensor, widths: list[list[int]]) -> Tensor:
+def _pad(net: ConvertedNetwork, x: Tensor, widths: list[list[int]]) -> Tensor:
     y = net.add("pad", x, widths=widths) if any(map(any, widths)) else x
     return y.resized([size + sum(pair) for size, pair in zip(x.stored, widths, strict=True)])
 
@@ -75,7 +75,7 @@ def _filters(kernel: npt.NDArray[Any]) -> npt.NDArray[Any]:
     return (kernel if kernel.ndim == 4 else kernel[None]).transpose(3, 2, 0, 1)
 
 
-def _convolution(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _convolution(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     x = net.arrange(x, _axes(layer, x))
     size = _sizes(layer, "kernel_size")
     channels = x.stored[0]
@@ -96,7 +96,7 @@ def _convolution(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, y.resized([filters, *output]))
 
 
-def _depthwise(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _depthwise(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Convert a depthwise convolution, or a separable one, which adds a pointwise convolution."""
     if net.theano:
         raise layer.error("is not supported with Theano")
@@ -126,7 +126,7 @@ def _depthwise(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, y.resized([filters, *output]))
 
 
-def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _transposed(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     """Convert a transposed convolution to an ordinary convolution.
 
     The ordinary convolution has the flipped kernel, and reads the input with zeros inserted between its
@@ -162,7 +162,7 @@ def _transposed(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return finish(net, layer, y.resized([filters, *output]))
 
 
-def _pooling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _pooling(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     kind = f"{'max' if 'Max' in layer.kind else 'avg'}_pool{_rank(layer)}d"
     x = net.arrange(x, _axes(layer, x))
     channels = x.stored[0]
@@ -188,11 +188,11 @@ def _borders(layer: KerasLayer, x: Tensor, key: str) -> list[list[int]]:
     return [by_axis[axis] for axis in x.order]
 
 
-def _zero_padding(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _zero_padding(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     return _pad(net, x, _borders(layer, x, "padding"))
 
 
-def _cropping(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _cropping(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     sizes = list(x.stored)
     for axis, (before, after) in enumerate(_borders(layer, x, "cropping")):
         if before or after:
@@ -201,7 +201,7 @@ def _cropping(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
     return x.resized(sizes)
 
 
-def _upsampling(net: Network, layer: KerasLayer, x: Tensor) -> Tensor:
+def _upsampling(net: ConvertedNetwork, layer: KerasLayer, x: Tensor) -> Tensor:
     by_axis = dict(zip(_axes(layer, x), [1, *_sizes(layer, "size")], strict=True))
     y = net.add("upsample", x, factors=[by_axis[axis] for axis in x.order])
     return y.resized([x.shape[axis] * by_axis[axis] for axis in x.order])

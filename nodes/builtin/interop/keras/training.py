@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from nodes.builtin.interop.keras.network import Network, Tensor
+from nodes.builtin.interop.keras.network import ConvertedNetwork, Tensor
 from nodes.builtin.models.config import Loss
 
 BATCH_SIZE = 32
@@ -68,7 +68,7 @@ def keras_loss(training: Any, names: Sequence[str], index: int) -> KerasLoss:
     return KerasLoss(str(loss or ""), dict(options), 1.0 if weight is None else float(weight))
 
 
-def add_output(net: Network, y: Tensor, given: KerasLoss, *, alone: bool) -> ModelOutput:
+def add_output(net: ConvertedNetwork, y: Tensor, given: KerasLoss, *, alone: bool) -> ModelOutput:
     """Choose the loss of a Keras output, and remove a softmax or sigmoid that the loss includes.
 
     Args:

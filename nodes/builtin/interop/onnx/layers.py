@@ -32,7 +32,7 @@ from nodes.builtin.models.model import Model
 from nodes.errors import ModelError
 from paramserver.base import Floats
 from paramserver.checkpoint import MappedRows
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 from paramserver_kernels.ops.max_norm import max_norm_reference
 
 
@@ -163,7 +163,7 @@ def _convert(
             return g("Max", *inputs)
         case merging.Concatenate():
             return g("Concat", *inputs, axis=layer.axis + 1)
-        case merging.Slice():
+        case merging.SliceLayer():
             return g("Slice", x, ints(layer.start), ints(layer.stop), ints(layer.axis + 1))
         case merging.Transpose():
             return g("Transpose", x, perm=[0, 2, 1])
@@ -188,7 +188,7 @@ def _convert(
     raise ModelError(f"{type(layer).__name__} cannot be exported to ONNX")
 
 
-def _window(window: Window, extra: Pair = (0, 0)) -> dict[str, Any]:
+def _window(window: SlidingWindow, extra: Pair = (0, 0)) -> dict[str, Any]:
     top, left = window.padding
     pads = [top, left, top + extra[0], left + extra[1]]
     return {"kernel_shape": window.size, "strides": window.stride, "pads": pads}

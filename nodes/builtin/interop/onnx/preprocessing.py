@@ -21,7 +21,7 @@ from nodes.builtin.data.pipeline.operations import numbers
 from nodes.builtin.data.pipeline.operations.categories import OneHot
 from nodes.builtin.data.pipeline.operations.dates import DAY, DateParts
 from nodes.builtin.data.pipeline.operations.ids import MakeIds
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import MAX_SCORE, SelectSparse, Vector
 from nodes.builtin.data.readers.tabular.cells import TICKS
 from nodes.builtin.data.readers.tabular.columns import DAY_OF_TIMES
@@ -87,7 +87,7 @@ def add_pipeline(
         model.
     """
     final = pipeline.schemas[-1]
-    steps: dict[str, list[Operation]] = {}
+    steps: dict[str, list[ColumnOperation]] = {}
     for column in final.values():
         steps.setdefault(column.source, []).extend(column.steps)
     sources = {source.name: source for source in pipeline.inputs if source.name in steps}
@@ -129,7 +129,7 @@ def add_pipeline(
     return features, Entries(all_ids, g.cast(all_values, np.float32))
 
 
-def _input(g: OnnxGraph, source: Input, steps: Sequence[Operation], origin: str) -> Tensor:
+def _input(g: OnnxGraph, source: Input, steps: Sequence[ColumnOperation], origin: str) -> Tensor:
     """Declare the input of a column, with a description of how its values must be given."""
 
     def declare(dtype: npt.DTypeLike, shape: Sequence[int | str], what: str, rest: str) -> Tensor:
@@ -215,7 +215,7 @@ def _ones_like(g: OnnxGraph, x: Tensor) -> Tensor:
     return g("Expand", np.float64(1), g("Shape", x))
 
 
-def _apply(g: OnnxGraph, operation: Operation, x: Tensor, spelling: Spelling) -> list[Tensor]:
+def _apply(g: OnnxGraph, operation: ColumnOperation, x: Tensor, spelling: Spelling) -> list[Tensor]:
     match operation:
         case numbers.Impute():
             missing = g("IsNaN", x)

@@ -13,7 +13,7 @@ from nodes.builtin.models.layers.interface import (
 )
 from paramserver_kernels.engine.arrays import Array
 from paramserver_kernels.engine.epilogue import Epilogue
-from paramserver_kernels.engine.window import Window
+from paramserver_kernels.engine.window import SlidingWindow
 from paramserver_kernels.ops.grouped_convolution import (
     grouped_convolve,
     grouped_convolve_backward_data,
@@ -35,7 +35,7 @@ class _Convolution(BaseLayer):
 
     inputs: Shape
     filters: int
-    window: Window
+    window: SlidingWindow
     groups = 1
 
     @property

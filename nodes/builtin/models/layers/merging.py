@@ -84,7 +84,7 @@ class Concatenate(BaseLayer):
 
 
 @dataclass(frozen=True)
-class Slice(BaseLayer):
+class SliceLayer(BaseLayer):
     """Selects the indices `[start, stop)` along `axis`."""
 
     inputs: Shape

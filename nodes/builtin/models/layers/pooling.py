@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from nodes.builtin.models.layers.interface import BaseLayer, InputGrads, LayerContext, Shape
 from paramserver_kernels.engine.arrays import Array
-from paramserver_kernels.engine.window import Pair, Window
+from paramserver_kernels.engine.window import Pair, SlidingWindow
 from paramserver_kernels.ops.pooling import Pooling, pool, pool_gradient
 
 
@@ -19,7 +19,7 @@ class Pool2d(BaseLayer):
 
     kind: Pooling
     inputs: Shape
-    window: Window
+    window: SlidingWindow
     extra: Pair = (0, 0)
     fuses_activation_grad = True
 

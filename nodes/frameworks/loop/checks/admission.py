@@ -16,13 +16,13 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from nodes.errors import NotAdmitted
-from nodes.frameworks.data import Part, Probe, StepExamples
+from nodes.frameworks.data import BatchSummary, Part, StepExamples
 from nodes.frameworks.loop.checks.drift import is_due
 from nodes.frameworks.loop.checks.measurements import (
     FAILED,
     INCONCLUSIVE,
     PASSED,
-    Measurement,
+    ProbeSummary,
     difference,
     tolerance,
 )
@@ -56,7 +56,7 @@ class _Offer(NamedTuple):
     """What a worker says before the comparison.
 
     Attributes:
-        joined_at: See `Workers.joined_at`.
+        joined_at: See `WorkerExchange.joined_at`.
         has_time: False if its checks have used up their share of the time.
         kind: See `Description.kind`.
         examples: The most examples that it has the memory for.
@@ -73,8 +73,8 @@ class _Result(NamedTuple):
 
     lengths: list[int | None]
     checksum: int
-    content: Probe
-    measurement: Measurement
+    content: BatchSummary
+    measurement: ProbeSummary
 
 
 class _Finding(NamedTuple):
@@ -184,7 +184,7 @@ def _gradients_differ(expected: _Result, found: _Result) -> bool:
 
 
 def _compare_gradients(
-    script: Script, label: str, measure: Measure, reference: str, first: dict[str, Measurement]
+    script: Script, label: str, measure: Measure, reference: str, first: dict[str, ProbeSummary]
 ) -> Generator[Any, None, dict[str, _Finding]]:
     """Decide whether noise explains why some workers' ``first`` probes differ from the oldest one's.
 
@@ -223,7 +223,7 @@ def _compare_gradients(
 
 
 def _conclude(
-    pair: tuple[Measurement, Measurement], found: Distances, noise: Distances
+    pair: tuple[ProbeSummary, ProbeSummary], found: Distances, noise: Distances
 ) -> _Finding:
     """Judge a ``pair`` of first probes, given what precise probes have ``found``."""
     allowed = tolerance(*pair)
@@ -278,7 +278,7 @@ def note_examples(context: StepContext, examples: StepExamples | None) -> Any:
 
 
 def compare_examples(context: StepContext, notes: dict[str, Any]) -> bool:
-    """Return False if a worker has loaded other examples, and leaves; see `Workers.settle`."""
+    """Return False if a worker has loaded other examples, and leaves; see `WorkerExchange.settle`."""
     if not all(notes.values()):
         return True
     joined = {name: joined_at for name, (joined_at, _) in notes.items()}

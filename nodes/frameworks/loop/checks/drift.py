@@ -20,7 +20,7 @@ import xxhash
 
 from nodes.frameworks.loop.checks import drift_bounds
 from nodes.frameworks.loop.checks.budget import Budget
-from nodes.frameworks.loop.workers import Workers
+from nodes.frameworks.loop.workers import WorkerExchange
 from nodes.frameworks.state import ScriptState, contents, suspects
 from nodes.frameworks.state.framework import RANDOM_STATE, Bytes
 
@@ -97,7 +97,7 @@ class Drift:
     """
 
     def __init__(
-        self, state: ScriptState, workers: Workers, budget: Budget, *, only_warns: bool
+        self, state: ScriptState, workers: WorkerExchange, budget: Budget, *, only_warns: bool
     ) -> None:
         self._state = state
         self._workers = workers
@@ -122,7 +122,7 @@ class Drift:
             True if they have differed, and are equal now.
 
         Raises:
-            UserError: Two workers differ by more than rounding; see `Workers.settle`.
+            UserError: Two workers differ by more than rounding; see `WorkerExchange.settle`.
         """
         workers = self._workers
         label = f"the comparison of the workers after {steps} steps"
@@ -334,7 +334,9 @@ class Drift:
                 updates = None
                 if comparison.is_unlike and name not in originals:
                     start = np.frombuffer(sketch) if sketch else 0.0
-                    updates = drift_bounds.Updates(start, framework.address(tensor) in elementwise)
+                    updates = drift_bounds.UpdateHistory(
+                        start, framework.address(tensor) in elementwise
+                    )
                 is_right = name in exempt or drift_bounds.is_rounding(
                     framework.to_bytes(tensor),
                     data,

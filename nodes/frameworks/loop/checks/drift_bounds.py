@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from nodes.frameworks.state import NUMPY, Framework, Layout
+from nodes.frameworks.state import NUMPY, Framework, TensorLayout
 from nodes.frameworks.state.framework import Bytes
 
 _Vector = npt.NDArray[np.float64]
@@ -49,7 +49,7 @@ SKETCH_SIZE = 1021
 CHUNK_BYTES = 1 << 20
 
 
-class Updates(NamedTuple):
+class UpdateHistory(NamedTuple):
     """How unlike devices have updated a tensor since the last check.
 
     Attributes:
@@ -104,7 +104,7 @@ def sketch(data: Bytes, dtype: str) -> _Vector:
     return total
 
 
-def _tolerance(layout: Layout, steps: int, *, is_unlike: bool) -> float:
+def _tolerance(layout: TensorLayout, steps: int, *, is_unlike: bool) -> float:
     """Return the relative error that storing an element may have caused within ``steps`` steps."""
     units = 2.0 if layout.trainable else 8.0  # a merged adapter may be much larger than its base
     if not layout.dtype.endswith("float16"):
@@ -119,9 +119,9 @@ def _tolerance(layout: Layout, steps: int, *, is_unlike: bool) -> float:
 def is_rounding(
     own: Bytes,
     other: Bytes,
-    layout: Layout,
+    layout: TensorLayout,
     steps: int = 0,
-    updates: Updates | None = None,
+    updates: UpdateHistory | None = None,
     *,
     is_moment: bool = False,
 ) -> bool:
@@ -162,7 +162,12 @@ def is_rounding(
 
 
 def _updates_explain(
-    excess: _Errors, own: _Vector, other: _Vector, layout: Layout, steps: int, updates: Updates
+    excess: _Errors,
+    own: _Vector,
+    other: _Vector,
+    layout: TensorLayout,
+    steps: int,
+    updates: UpdateHistory,
 ) -> bool:
     """Return True if inexact updates explain ``excess``, given sketches of two tensors' movements."""
     norm = np.linalg.norm
@@ -198,7 +203,7 @@ def have_moved_alike(start: Bytes, own: Bytes, other: Bytes, dtype: str) -> bool
     return math.dist(ours, theirs) <= MAX_MOVE_ERROR * distance
 
 
-def are_close(own: Any, other: Any, layout: Layout) -> bool:
+def are_close(own: Any, other: Any, layout: TensorLayout) -> bool:
     """Like `is_rounding`, for two results of `Framework.to_numpy`, which may have widened them."""
 
     def narrow(values: Any) -> Bytes:

@@ -30,7 +30,7 @@ differences, see `nodes.frameworks.loop.checks.rounding`.
 MISSING_BITS = {"bfloat16": 16, "float16": 13}
 """The number of float32's last bits that are zero in a widened value. TF32 looks like float16."""
 HEAD_ARRAYS = 2
-"""The number of arrays in `Measurement.head`, such as a weight and a bias."""
+"""The number of arrays in `ProbeSummary.head`, such as a weight and a bias."""
 NOISE_FACTOR = 4.0
 """A difference counts only if it is this many times that between two repeats."""
 MIN_NORM = 1e-3
@@ -40,7 +40,7 @@ MIN_DISTINCT = 8
 """So many elements of an array tell its precision, if enough of them are distinct."""
 
 
-class Measurement(NamedTuple):
+class ProbeSummary(NamedTuple):
     """A summary of a probe's loss and gradient, which is small enough to send to other workers.
 
     Attributes:
@@ -81,7 +81,7 @@ class Sketch:
 
     Attributes:
         values: The sketch so far, float64 [BUCKETS].
-        head: See `Measurement.head`.
+        head: See `ProbeSummary.head`.
     """
 
     def __init__(self) -> None:
@@ -143,7 +143,7 @@ def original_type(array: Floats) -> str:
     return "float32"
 
 
-def combine(parts: Sequence[Measurement], whole: Measurement) -> Measurement:
+def combine(parts: Sequence[ProbeSummary], whole: ProbeSummary) -> ProbeSummary:
     """Combine the measurements of ``parts`` with their weights, as a step combines microbatches.
 
     The split check compares the result with ``whole``, which measures the same examples in one piece.
@@ -156,7 +156,7 @@ def combine(parts: Sequence[Measurement], whole: Measurement) -> Measurement:
     return whole._replace(loss=loss, sketch=sketch, head=head)
 
 
-def gradient_difference(first: Measurement, second: Measurement, norm: float = 0.0) -> float:
+def gradient_difference(first: ProbeSummary, second: ProbeSummary, norm: float = 0.0) -> float:
     """Return the distance of two gradients, relative to the largest of their norms and ``norm``.
 
     It is infinite if only one measurement is finite, and 0 if neither is.
@@ -166,7 +166,7 @@ def gradient_difference(first: Measurement, second: Measurement, norm: float = 0
     return math.dist(first.sketch, second.sketch) / max(first.norm, second.norm, norm, MIN_NORM)
 
 
-def difference(first: Measurement, second: Measurement) -> float:
+def difference(first: ProbeSummary, second: ProbeSummary) -> float:
     """Return the largest relative difference between two gradients, their losses and their weights."""
     found = gradient_difference(first, second)
     if first.is_finite and second.is_finite:
@@ -174,14 +174,14 @@ def difference(first: Measurement, second: Measurement) -> float:
     return found
 
 
-def loss_difference(first: Measurement, second: Measurement) -> float:
+def loss_difference(first: ProbeSummary, second: ProbeSummary) -> float:
     """Return the larger relative difference between two finite losses and between their weights."""
     pairs = ((first.loss, second.loss), (first.weight, second.weight))
     # The terms of a loss may cancel, so a small loss is compared absolutely.
     return max(abs(one - other) / max(abs(one), abs(other), 1.0) for one, other in pairs)
 
 
-def tolerance(*measurements: Measurement, noise: float = 0.0) -> float:
+def tolerance(*measurements: ProbeSummary, noise: float = 0.0) -> float:
     """Return the largest relative difference at which measurements still count as equal.
 
     It allows for rounding, and for ``noise``, the difference between two repeats of one probe.

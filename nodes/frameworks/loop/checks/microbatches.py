@@ -21,7 +21,7 @@ from nodes.frameworks.loop.checks.measurements import (
     FAILED,
     INCONCLUSIVE,
     PASSED,
-    Measurement,
+    ProbeSummary,
     difference,
 )
 from nodes.frameworks.loop.checks.rounding import judge_repeats
@@ -229,7 +229,7 @@ class LoopChecks:
         variables = state.variable_checksums().items()
         return {k: v for k, v in variables if k.startswith("run.state.")} | state.checksums()
 
-    def _is_trusted(self, measurement: Measurement) -> bool:
+    def _is_trusted(self, measurement: ProbeSummary) -> bool:
         """Return True if the script itself has said both how to split a batch and how to add it up."""
         context = self._context
         is_adapter = context.options.falls_back_to_whole_batches

@@ -23,14 +23,14 @@ from nodes.frameworks.loop.checks.measurements import (
     MIN_NORM,
     PASSED,
     ROUNDING,
-    Measurement,
+    ProbeSummary,
     difference,
     gradient_difference,
     loss_difference,
     tolerance,
 )
 
-Measure = Callable[..., Generator[Any, None, Measurement]]
+Measure = Callable[..., Generator[Any, None, ProbeSummary]]
 """`Body.measure`, bound to some examples."""
 
 PERTURBATIONS = range(1, 17)
@@ -55,7 +55,7 @@ class Distances(NamedTuple):
     Attributes:
         gradient: That of the whole gradients.
         norm: That of their norms.
-        head: That of their `Measurement.head`, or of the whole gradients if the head is zero.
+        head: That of their `ProbeSummary.head`, or of the whole gradients if the head is zero.
         loss: That of the losses or of their weights, whichever is larger.
     """
 
@@ -65,7 +65,7 @@ class Distances(NamedTuple):
     loss: float = 0.0
 
 
-def distances(first: Measurement, second: Measurement) -> Distances:
+def distances(first: ProbeSummary, second: ProbeSummary) -> Distances:
     """Compare two measurements. The distances are infinite if only one of them is finite."""
     gradient = gradient_difference(first, second)
     if not (first.is_finite and second.is_finite):
@@ -85,7 +85,7 @@ def largest(*samples: Distances) -> Distances:
     return Distances(*map(max, zip(*finite, strict=True)))
 
 
-def perturb(measure: Measure, precise: Measurement, seed: int) -> Generator[Any, None, Distances]:
+def perturb(measure: Measure, precise: ProbeSummary, seed: int) -> Generator[Any, None, Distances]:
     """Execute a perturbed probe, and return how far it is from the ``precise`` probe."""
     other = yield from measure(is_precise=True, perturbation=seed, rounding=precise.rounding)
     return distances(precise, other)
@@ -117,7 +117,7 @@ def judge(found: Distances, noise: Distances, allowed: float) -> int:
     return outcome
 
 
-def may_be_rounding(first: Measurement, second: Measurement, allowed: float) -> bool:
+def may_be_rounding(first: ProbeSummary, second: ProbeSummary, allowed: float) -> bool:
     """Return True if nondeterministic kernels may explain the difference between two repeats.
 
     Perturbed probes cannot tell, since a script's own randomness would count as their noise. But
@@ -133,7 +133,7 @@ def may_be_rounding(first: Measurement, second: Measurement, allowed: float) -> 
 
 
 def judge_repeats(
-    measure: Measure, first: Measurement, second: Measurement
+    measure: Measure, first: ProbeSummary, second: ProbeSummary
 ) -> Generator[Any, None, int]:
     """Return the outcome for two repeats of a probe. If they differ, that takes further probes."""
     found = difference(first, second)

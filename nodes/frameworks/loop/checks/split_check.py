@@ -18,7 +18,7 @@ from nodes.frameworks.loop.checks.measurements import (
     FAILED,
     INCONCLUSIVE,
     PASSED,
-    Measurement,
+    ProbeSummary,
     combine,
     gradient_difference,
     tolerance,
@@ -72,7 +72,7 @@ class SplitCheck:
         self._trials = self._choose_trials()
         self._parts = self._trials[0] if self._trials else []
         self.load_failure: Verdict | None = None
-        self._measured: dict[Part, Measurement] = {}  # the trials may have halves in common
+        self._measured: dict[Part, ProbeSummary] = {}  # the trials may have halves in common
         self._verdicts: dict[int, Verdict] = {}
         self._is_precise = False
         try:
@@ -189,7 +189,7 @@ class SplitCheck:
         return (yield from self._judge(whole, halves, error, allowed, excuse))
 
     def _measure_noise(
-        self, whole: Measurement, found: Distances, allowed: float
+        self, whole: ProbeSummary, found: Distances, allowed: float
     ) -> Generator[Any, None, Distances]:
         measure = partial(self._probe, self._parts[0], self._loaded[0])
         noise = Distances()
@@ -201,8 +201,8 @@ class SplitCheck:
 
     def _judge(
         self,
-        whole: Measurement,
-        halves: Sequence[Measurement],
+        whole: ProbeSummary,
+        halves: Sequence[ProbeSummary],
         error: float,
         allowed: float,
         excuse: str,
@@ -232,13 +232,13 @@ class SplitCheck:
             return Verdict(INCONCLUSIVE, f"{finding}, which {excuse} may explain")
         return Verdict(FAILED, finding)
 
-    def _probe_all(self) -> Generator[Any, None, list[Measurement]]:
+    def _probe_all(self) -> Generator[Any, None, list[ProbeSummary]]:
         for part, loaded in zip(self._parts, self._loaded, strict=True):
             if part not in self._measured:
                 self._measured[part] = yield from self._probe(part, loaded)
         return [self._measured[part] for part in self._parts]
 
-    def _probe(self, part: Part, loaded: Any, **fields: Any) -> Generator[Any, None, Measurement]:
+    def _probe(self, part: Part, loaded: Any, **fields: Any) -> Generator[Any, None, ProbeSummary]:
         fields.setdefault("is_precise", self._is_precise)
         try:
             return (
@@ -280,12 +280,12 @@ class SplitCheck:
         return cut if found == usual or is_only_padded else None
 
 
-def _error(whole: Measurement, halves: Sequence[Measurement]) -> float:
+def _error(whole: ProbeSummary, halves: Sequence[ProbeSummary]) -> float:
     """Return the relative difference. Halves that cancel still have their own rounding errors."""
     return gradient_difference(whole, combine(halves, whole), min(half.norm for half in halves))
 
 
-def _is_sum(whole: Measurement, halves: Sequence[Measurement]) -> bool:
+def _is_sum(whole: ProbeSummary, halves: Sequence[ProbeSummary]) -> bool:
     losses = [half.loss for half in halves]
     return abs(whole.loss - sum(losses)) < SUM_TOLERANCE * abs(whole.loss) < min(map(abs, losses))
 

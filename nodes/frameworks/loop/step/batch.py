@@ -27,8 +27,8 @@ from nodes.frameworks.loop.step.context import StepContext
 from nodes.frameworks.loop.step.sums import (
     Gradients,
     Microbatch,
+    SubtreeAccumulator,
     SubtreeSender,
-    SubtreeSum,
     checked_weight,
     weighted_means,
 )
@@ -365,7 +365,7 @@ class Batch:
                 sum_factor=self._sum_factor,
                 may_round=context.splitter.follows_workers,
             )
-            sums = SubtreeSum(sum(map(len, pieces)), gradients, sender.send)
+            sums = SubtreeAccumulator(sum(map(len, pieces)), gradients, sender.send)
             following = None
             if gradients.statistics and history.sums_statistics and len(indices) > 1:
                 later = [self._spans[i] for i in indices[work.stop :]]

@@ -16,9 +16,9 @@ from typing import Any
 import xxhash
 
 from nodes.frameworks.data import Part, StepExamples, copy_batch
-from nodes.frameworks.loop.checks.measurements import Measurement, Sketch
+from nodes.frameworks.loop.checks.measurements import ProbeSummary, Sketch
 from nodes.frameworks.loop.step.context import StepContext
-from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeSum
+from nodes.frameworks.loop.step.sums import Gradients, Microbatch, SubtreeAccumulator
 
 
 class Body:
@@ -64,7 +64,7 @@ class Body:
         return Microbatch(examples, seed, batch=number, fraction=fraction, **fields)
 
     def execute(
-        self, loaded: Any, microbatch: Microbatch, sums: SubtreeSum, gradients: Gradients
+        self, loaded: Any, microbatch: Microbatch, sums: SubtreeAccumulator, gradients: Gradients
     ) -> Generator[Any, None, Any]:
         """Yield the examples ``loaded`` to the script's loop, and add their gradient to ``sums``.
 
@@ -77,15 +77,15 @@ class Body:
             microbatch.read_weights()
             return gradients.stop(microbatch, sums)
 
-    def probes(self) -> Iterator[Generator[Any, None, Measurement]]:
+    def probes(self) -> Iterator[Generator[Any, None, ProbeSummary]]:
         """Yield a probe for each of the `pieces`. It is executed only if the caller yields from it."""
         for part in self.pieces():
             yield self.measure(part)
 
     def measure(
         self, part: Part, *, loaded: Any = None, **fields: Any
-    ) -> Generator[Any, None, Measurement]:
-        """Yield a probe to the script's loop, and return the `Measurement` of its loss and gradient.
+    ) -> Generator[Any, None, ProbeSummary]:
+        """Yield a probe to the script's loop, and return the `ProbeSummary` of its loss and gradient.
 
         Call this before the step's own microbatches.
 
@@ -108,7 +108,7 @@ class Body:
             yield from self.repeat(part, loaded=loaded, **fields)
         for name, (ids, rows) in self.context.backend.row_gradients(tree).items():
             sketch.add_rows(xxhash.xxh32_intdigest(name.encode()), ids, rows)
-        return Measurement(
+        return ProbeSummary(
             loss=float(probe.means) + float(probe.sums) / max(probe.examples, 1),
             weight=probe.weight or 0.0,
             sketch=sketch.values / probe.loss_scale,
@@ -138,5 +138,5 @@ class Body:
     ) -> Generator[Any, None, Any]:
         """Execute a probe, and pass each array of its gradient to ``send``; see `execute`."""
         with contextlib.closing(self.context.new_gradients()) as gradients:
-            sums = SubtreeSum(1, gradients, send)
+            sums = SubtreeAccumulator(1, gradients, send)
             return (yield from self.execute(loaded, probe, sums, gradients))

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from nodes.frameworks.group import StepSummary
-from nodes.frameworks.loop.backend import AdapterOptions, Backend
+from nodes.frameworks.loop.backend import AdapterOptions, FrameworkBackend
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.loop.step.metrics import LoggedMetrics
@@ -45,7 +45,7 @@ class StepContext:
     """
 
     script: Script
-    backend: Backend
+    backend: FrameworkBackend
     options: AdapterOptions
     phase: PhaseState
     splitter: StepSplitter

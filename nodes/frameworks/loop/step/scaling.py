@@ -16,7 +16,7 @@ import logging
 from collections.abc import Sequence
 from typing import Protocol
 
-from nodes.frameworks.loop.workers import Workers
+from nodes.frameworks.loop.workers import WorkerExchange
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class LossScaling:
             return 1.0
         return min(self._scalers.scales(), default=1.0)
 
-    def agree(self, workers: Workers, step: int, *, steps_alone: bool) -> None:
+    def agree(self, workers: WorkerExchange, step: int, *, steps_alone: bool) -> None:
         """Adopt the scale of the oldest worker that has a scaler. All workers must call this method."""
         self.is_mixed = False
         self.factor = 1.0

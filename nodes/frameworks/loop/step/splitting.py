@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from nodes.frameworks.data import Part
-from nodes.frameworks.loop.backend import Backend
+from nodes.frameworks.loop.backend import FrameworkBackend
 from nodes.frameworks.loop.phase import PhaseState
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.memory import SAVE_MEMORY, Shortage
@@ -44,7 +44,7 @@ class StepSplitter:
         self,
         script: Script,
         phase: PhaseState,
-        backend: Backend,
+        backend: FrameworkBackend,
         max_examples: int | None,
         *,
         splits_batches: bool,

@@ -13,7 +13,7 @@ from paramserver.shard import factor_of
 from paramserver.shard.reducer.messages import FloatType, Weighting
 
 
-class SubtreeSum:
+class SubtreeAccumulator:
     """Adds the gradients of consecutive microbatches as `paramserver.config.spec.reduction` prescribes.
 
     Each array has a stack of partial sums, which merge like the carries of a binary counter. For
@@ -159,10 +159,10 @@ class Microbatch:
             framework then tells which from `Body.repeat`.
         is_last_repeat: True in the last probe of `Body.repeat`.
         loss_scale: The factor that loss scaling has put on a probe's gradient.
-        rounding: See `Measurement.rounding`.
-        has_batch_statistics: See `Measurement.has_batch_statistics`.
+        rounding: See `ProbeSummary.rounding`.
+        has_batch_statistics: See `ProbeSummary.has_batch_statistics`.
         normalizes: True if a layer that normalizes with batch statistics was in training mode.
-        error: See `Measurement.error`.
+        error: See `ProbeSummary.error`.
     """
 
     examples: int
@@ -261,10 +261,10 @@ class Gradients(Protocol):
     statistics: int
     expects_overflow: bool
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         """Begin to collect the gradient of a microbatch, just before the script computes it."""
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
         """End a microbatch: add the rest of its gradient to ``sums``, and undo its side effects.
 
         Side effects are changes to the model, such as to its batch statistics. `apply` merges those

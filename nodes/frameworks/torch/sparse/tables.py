@@ -26,7 +26,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Total
-from nodes.frameworks.loop import Microbatch, SubtreeSum
+from nodes.frameworks.loop import Microbatch, SubtreeAccumulator
 from nodes.frameworks.loop.script import Script
 from nodes.frameworks.settings import ScriptConfig
 from nodes.frameworks.torch import internals
@@ -282,7 +282,7 @@ class GradientsWithRows(TorchGradients):
         self._optimizers = optimizers
         self._scaler = scaler
 
-    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
         """See `TorchGradients.start`."""
         super().start(microbatch, sums)
         self._tables.start()
@@ -292,7 +292,7 @@ class GradientsWithRows(TorchGradients):
         with self._tables.collecting():
             super().backward(loss, options)
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> Any:
+    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> Any:
         """Return the result of `TorchGradients.stop`, and the microbatch's row gradients."""
         dense = super().stop(microbatch, sums)
         rows = self._tables.stop()

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from nodes.frameworks.state import Framework, Layout, is_generator
+from nodes.frameworks.state import Framework, TensorLayout, is_generator
 from nodes.frameworks.state.framework import (
     ACCELERATOR,
     CPU,
@@ -101,12 +101,12 @@ class _Torch(Framework):
     def is_plain_tensor(self, value: object) -> bool:
         return self.is_tensor(value) and not tensors.has_parts(value)
 
-    def layout(self, tensor: Any) -> Layout:
+    def layout(self, tensor: Any) -> TensorLayout:
         if not isinstance(tensor, torch.Tensor):
             return super().layout(tensor)
         dtype = str(tensor.dtype).removeprefix("torch.")
         trainable = tensor.requires_grad and tensor.is_leaf
-        return Layout(
+        return TensorLayout(
             dtype, list(tensor.shape), devices.describe(tensor.device), tensor.nbytes, trainable
         )
 
@@ -132,7 +132,7 @@ class _Torch(Framework):
             return super().to_bytes(tensor)
         return np.asarray(tensors.bytes_of(tensor).cpu().numpy())
 
-    def from_bytes(self, data: Bytes, layout: Layout, into: Any = None) -> Any:
+    def from_bytes(self, data: Bytes, layout: TensorLayout, into: Any = None) -> Any:
         if layout.device == "numpy":
             return super().from_bytes(data, layout, into)
         dtype = getattr(torch, layout.dtype)
@@ -146,7 +146,7 @@ class _Torch(Framework):
         into.detach().copy_(values)
         return into
 
-    def from_file(self, stored: StoredBytes, layout: Layout, into: Any = None) -> Any:
+    def from_file(self, stored: StoredBytes, layout: TensorLayout, into: Any = None) -> Any:
         if layout.device == "numpy" or layout.size <= PIECE_BYTES:
             return super().from_file(stored, layout, into)
         if into is None:
@@ -177,7 +177,7 @@ class _Torch(Framework):
             return tensor.clone()
         return torch.empty_like(tensor, pin_memory=tensor.is_pinned()).copy_(tensor)
 
-    def alias(self, tensor: Any, layout: Layout) -> Any:
+    def alias(self, tensor: Any, layout: TensorLayout) -> Any:
         detach = getattr(tensor, "requires_grad", False) and not layout.trainable
         tensor = tensor.detach() if detach else tensor
         if (

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 
-from nodes.run.detached.handle import Receiver
+from nodes.run.detached.handle import ProjectWriter
 from nodes.run.detached.ssh.record import RunRecord
 from paramserver.base import (
     POLL_INTERVAL,
@@ -45,7 +45,7 @@ class SshRun:
         logins: The logins that were started, by host.
     """
 
-    def __init__(self, record: RunRecord, receiver: Receiver | None) -> None:
+    def __init__(self, record: RunRecord, receiver: ProjectWriter | None) -> None:
         info = record.read()
         self.record = record
         self.name = info.daemons.run
@@ -81,7 +81,7 @@ class SshRun:
     @classmethod
     @contextlib.asynccontextmanager
     async def connect(
-        cls, record: RunRecord, receiver: Receiver | None = None
+        cls, record: RunRecord, receiver: ProjectWriter | None = None
     ) -> AsyncIterator[SshRun]:
         """Yield a connection to a recorded run, whose returned files go to ``receiver``."""
         run = cls(record, receiver)

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes.run.detached.handle import OpenRun, Receiver
+from nodes.run.detached.handle import OpenRun, ProjectWriter
 from nodes.run.detached.inputs import RunInputs, submit
 from nodes.run.detached.ssh.connection import SshRun
 from nodes.run.detached.ssh.record import RunRecord, SshRunInfo
@@ -105,7 +105,7 @@ def for_hosts(
     settings: RunSettings,
     driver: str,
     prepare: Callable[[Path], contextlib.AbstractContextManager[RunInputs]],
-    open_receiver: Callable[[RunRecord], Receiver | None],
+    open_receiver: Callable[[RunRecord], ProjectWriter | None],
     *,
     detach: bool,
 ) -> Iterator[OpenRun]:

@@ -47,7 +47,7 @@ from itertools import compress
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
-from paramserver.launch.managers.ssh.cache import Cache
+from paramserver.launch.managers.ssh.cache import SoftwareCache
 from paramserver.launch.managers.ssh.daemonize import (
     LOG_FILE,
     daemon_directory,
@@ -210,7 +210,7 @@ class Agent:
             metadata: Further files for Python's search path, by their relative paths.
             cache_size: The cache's limit in bytes.
         """
-        cache = Cache(_cache_directory(), cache_size)
+        cache = SoftwareCache(_cache_directory(), cache_size)
         self._resources.callback(cache.close)
         self._cache_locks = cache.locks
         installed = {}

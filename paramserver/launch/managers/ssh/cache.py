@@ -23,7 +23,7 @@ MARKER = ".complete"
 MAX_ENTRIES = 16
 
 
-class Cache:
+class SoftwareCache:
     """An SSH host's cache of installed software, with one subdirectory of ``root`` per entry.
 
     Entries that are not in use are deleted when the cache exceeds ``limit`` bytes.

@@ -1,19 +1,19 @@
 """Chooses the main worker of a script, and finds its successor.
 
-The oldest replica succeeds a lost main worker at once, unless it has skipped set-up code that only the
+The oldest member succeeds a lost main worker at once, unless it has skipped set-up code that only the
 main worker runs. Then the role is *vacant* until a process starts the script as the main worker. That
-is the next worker to join, or else a survivor that the scheduler asks to restart. Meanwhile the
-replicas hold at their next boundary. A run that prefers speed holds only at the end of its loop,
+is the next worker to join, or else a member that the scheduler asks to restart. Meanwhile the
+members hold at their next boundary. A run that prefers speed holds only at the end of its loop,
 because the code there often saves the model.
 
-If no successor is admitted, the run stops with a checkpoint. Promoting a survivor would be worse: it
-would fail on the first object that it lacks, and so would each survivor after it.
+If no successor is admitted, the run stops with a checkpoint. Promoting a member would be worse: it
+would fail on the first object that it lacks, and so would each member after it.
 """
 
 from __future__ import annotations
 
 from paramserver.base import PeerId
-from paramserver.scheduler.dispatch.replicas import PATIENCE, Vacancy
+from paramserver.scheduler.dispatch.worker_group import PATIENCE, Vacancy
 from paramserver.scheduler.gaps import Gap, merge_gaps
 from paramserver.scheduler.machine.script.run import ScriptRun
 
@@ -28,9 +28,10 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
     """Return which of ``members`` is the main worker in the next plan, or None if none can be.
 
     A worker cannot take the role if it has skipped set-up code that only the main worker runs. The
-    function also updates `Replicas.vacancy` when the main worker is lost or its successor is confirmed.
+    function also updates `WorkerGroup.vacancy` when the main worker is lost or its successor is
+    confirmed.
     """
-    group = run.replicas
+    group = run.group
     assert group.plan is not None
     if group.handover is not None:
         return next((peer for peer in members if peer.name == group.handover.successor), None)
@@ -55,9 +56,9 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
 
 def _record_loss(run: ScriptRun, now: float, *, is_failure: bool = True) -> None:
     """Begin a vacancy, or continue one whose successor was lost before it was confirmed."""
-    vacancy = run.replicas.vacancy
+    vacancy = run.group.vacancy
     if vacancy is None:
-        run.replicas.vacancy = Vacancy(since=now)
+        run.group.vacancy = Vacancy(since=now)
         if run.stop_reason is None:
             effect = "training pauses" if run.spec.waits_for_main else "its code is skipped"
             message = (
@@ -67,7 +68,7 @@ def _record_loss(run: ScriptRun, now: float, *, is_failure: bool = True) -> None
             run.journal.record_hint(message, now)
         return
     vacancy.since = now
-    vacancy.survivor = None
+    vacancy.restarting = None
     if is_failure:
         vacancy.lost_successors += 1
     if vacancy.lost_successors >= MAX_LOST_SUCCESSORS:
@@ -81,7 +82,7 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
     script as the main worker. If that has failed or is likely to, or the wait has lasted too long, the
     run stops.
     """
-    group = run.replicas
+    group = run.group
     spec = run.spec
     vacancy = group.vacancy
     if vacancy is None or vacancy.is_given_up or not group.lacks_main:
@@ -90,12 +91,12 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
         vacancy.is_given_up = True
         return
     if _has_deferred_successor(run) and not spec.waits_for_main:
-        vacancy.since = now  # the replicas train on to the start of the next epoch
+        vacancy.since = now  # the members train on to the start of the next epoch
         return
     if now - vacancy.since > PATIENCE * spec.recovery_timeout:
         give_up(run, f"no successor was admitted within {now - vacancy.since:.0f} s", now)
         return
-    if vacancy.survivor in group.starts:
+    if vacancy.restarting in group.starts:
         return
     # A replacement announces itself within seconds, long before its script has started. If none has,
     # its host is probably gone. Only the decision to stop the run deserves a longer wait.
@@ -105,16 +106,16 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
         for peer in group.outside
         if peer.name in run.workers.spares and group.progress[peer].skipped_setup
     ]
-    if vacancy.survivor is not None:
+    if vacancy.restarting is not None:
         if silence > spec.recovery_timeout:
             _record_loss(run, now)
-    elif stateless:  # unlike a survivor, such a worker has nothing to give up
+    elif stateless:  # unlike a member, such a worker has nothing to give up
         if silence > min(spec.timeout, spec.recovery_timeout):
             run.evict(stateless[-1], RESTARTING, now, cause="restarting")
             vacancy.since = now
-    elif _may_restart_survivor(run, vacancy):
+    elif _may_restart_member(run, vacancy):
         if silence > min(spec.timeout, spec.recovery_timeout):
-            vacancy.survivor = group.confirmed[-1]
+            vacancy.restarting = group.confirmed[-1]
             vacancy.since = now
     elif _has_deferred_successor(run) and (
         group.is_holding("step") or group.is_holding("loop_end")
@@ -131,17 +132,17 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
 
 def _has_deferred_successor(run: ScriptRun) -> bool:
     """Return True if a worker that could take the role waits for the start of an epoch."""
-    group = run.replicas
+    group = run.group
     return any(not group.progress[peer].skipped_setup for peer in group.deferred)
 
 
-def _may_restart_survivor(run: ScriptRun, vacancy: Vacancy) -> bool:
-    """Return True if a survivor should give up its healthy state to become the main worker.
+def _may_restart_member(run: ScriptRun, vacancy: Vacancy) -> bool:
+    """Return True if a member should give up its healthy state to become the main worker.
 
-    After a worker was not admitted, the survivor might not be either. It then tries only if no
-    successor has, and if another survivor remains to check it.
+    After a worker was not admitted, the member might not be either. It then tries only if no
+    successor has, and if another member remains to check it.
     """
-    group = run.replicas
+    group = run.group
     if group.has_rejected:
         return len(group.confirmed) > 1 and not vacancy.lost_successors
     return bool(group.confirmed)
@@ -149,14 +150,14 @@ def _may_restart_survivor(run: ScriptRun, vacancy: Vacancy) -> bool:
 
 def give_up(run: ScriptRun, reason: str, now: float) -> None:
     """Stop a run that can get no main worker. Its source saves a checkpoint first."""
-    vacancy = run.replicas.vacancy
+    vacancy = run.group.vacancy
     if vacancy is not None:
         vacancy.is_given_up = True
         run.stop(f"it has no main worker, because {reason}", now)
 
 
 def record_gaps(run: ScriptRun, gaps: list[Gap]) -> None:
-    """Add the gaps that a replica has found in the main worker's work to those of the run."""
+    """Add the gaps that a member has found in the main worker's work to those of the run."""
     merged = merge_gaps(run.main_gaps + gaps)
     if merged != run.main_gaps:
         run.main_gaps = merged

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 
 from paramserver.base import PeerId
-from paramserver.scheduler.dispatch.replicas import PATIENCE, Handover
+from paramserver.scheduler.dispatch.worker_group import PATIENCE, Handover
 from paramserver.scheduler.machine.script.run import ScriptRun
 from paramserver.scheduler.machine.script.succession import RESTARTING
 from paramserver.scheduler.messages import PlanSwitch
@@ -28,7 +28,7 @@ OBSTACLE_SECONDS = 600.0
 
 def follow_spares(run: ScriptRun, now: float) -> None:
     """Announce, make or call off a switch. Call this after every event, before the plan is revised."""
-    group = run.replicas
+    group = run.group
     assert group.plan is not None
     if group.handover is not None:
         _review_handover(run, group.handover, now)
@@ -47,14 +47,18 @@ def follow_spares(run: ScriptRun, now: float) -> None:
 
 def _choose_switch(run: ScriptRun, now: float) -> PlanSwitch | None:
     """Return the switch that the members should make, or None if none is needed or safe now."""
-    group = run.replicas
+    group = run.group
     workers = run.workers
     plan = group.plan
     assert plan is not None
     leaving = [peer for peer in plan.members if peer.name in workers.spares]
     if not leaving or plan.main is None or group.handover or run.stop_reason is not None:
         return None
-    if group.joiners or group.newcomers or any(one not in workers.active for one in plan.members):
+    if (
+        group.awaiting_state
+        or group.newcomers
+        or any(one not in workers.active for one in plan.members)
+    ):
         return None
     staying = [worker for worker in workers.in_use if worker.id in group.starts]
     if not staying:
@@ -75,7 +79,7 @@ def _choose_switch(run: ScriptRun, now: float) -> PlanSwitch | None:
 
 def _make_switch(run: ScriptRun, switch: PlanSwitch, now: float) -> None:
     """Remove the spares or begin a handover, now that all members wait at the same boundary."""
-    group = run.replicas
+    group = run.group
     assert group.plan is not None
     main = group.plan.main
     assert main is not None
@@ -99,7 +103,7 @@ def _make_switch(run: ScriptRun, switch: PlanSwitch, now: float) -> None:
 
 def _restart_successor(run: ScriptRun, main: PeerId, successor: PeerId, now: float) -> None:
     """Begin a handover, unless the successor might not get back into the run."""
-    group = run.replicas
+    group = run.group
     obstacle = group.progress[successor].switch_obstacle
     if group.has_rejected:
         obstacle = "the last newcomer was not admitted"
@@ -117,7 +121,7 @@ def _restart_successor(run: ScriptRun, main: PeerId, successor: PeerId, now: flo
 
 def _review_handover(run: ScriptRun, handover: Handover, now: float) -> None:
     """End a handover that has succeeded, or give the role back if it cannot."""
-    group = run.replicas
+    group = run.group
     workers = run.workers
     assert group.plan is not None
     main = group.plan.main
@@ -148,7 +152,7 @@ def _keep_in_use(
     run: ScriptRun, peer: PeerId, reason: str, now: float, seconds: float = OBSTACLE_SECONDS
 ) -> None:
     """Tell the user and the policy that a worker cannot be set aside for ``seconds``."""
-    run.replicas.required_until[peer] = now + seconds
+    run.group.required_until[peer] = now + seconds
     run.journal.record_hint(f"{peer.name} slows the run down, but stays in use: {reason}", now)
     spares = {name: why for name, why in run.workers.spares.items() if name != peer.name}
     run.set_spares(spares, now)

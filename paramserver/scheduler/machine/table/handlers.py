@@ -178,7 +178,7 @@ def _report(run: TableRun, report: Report, now: float) -> Answer | None:
     """
     peer = PeerId(report.worker, report.incarnation)
     workers = run.workers
-    if report.replica is not None:
+    if report.member is not None:
         raise wrong_kind(run, report)
     worker = workers.active.get(peer)
     if worker is None:

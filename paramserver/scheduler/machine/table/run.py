@@ -21,7 +21,7 @@ from paramserver.scheduler.dispatch.ranges import RangeAssigner
 from paramserver.scheduler.dispatch.staleness import StalenessBound
 from paramserver.scheduler.dispatch.step import BspSteps
 from paramserver.scheduler.machine.instructions import SnapshotDue
-from paramserver.scheduler.machine.run import Details, Run
+from paramserver.scheduler.machine.run import BaseRun, Details
 from paramserver.scheduler.machine.saved import SavedSums
 from paramserver.scheduler.machine.table.saved import (
     SavedFollow,
@@ -40,7 +40,7 @@ from paramserver.scheduler.state.statistics import TableStatistics
 
 
 @dataclass(init=False, repr=False, kw_only=True)
-class TableRun(Run):
+class TableRun(BaseRun):
     """The state of a run in which the scheduler assigns the examples, and the shards update a table.
 
     Attributes:
@@ -90,7 +90,7 @@ class TableRun(Run):
 
     @property
     def max_microbatches(self) -> int:
-        """See `Run.max_microbatches`."""
+        """See `BaseRun.max_microbatches`."""
         if not self.spec.elastic_microbatches:
             return self.microbatches
         return self.step.max_microbatches(self.stride)

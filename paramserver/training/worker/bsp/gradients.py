@@ -17,11 +17,11 @@ from paramserver.config import OVERFLOW_LOSS, Rows, Window, subtrees
 from paramserver.errors import ParamserverError
 from paramserver.rpc import ARENA, is_referenced
 from paramserver.scheduler.messages import MicrobatchDone
-from paramserver.shard import Encoded
+from paramserver.shard import EncodedGradient
 from paramserver.training.task import MicrobatchInfo, StepResult
 from paramserver.training.worker.bsp.machine import Ranges, Share, StepMachine
 from paramserver.training.worker.bsp.summation import Leaf, Summation, leaves_of
-from paramserver.training.worker.compute_thread import Examples
+from paramserver.training.worker.compute_thread import SparseExamples
 from paramserver.training.worker.overlap import Overlap
 from paramserver.training.worker.rows import StepPassed
 from paramserver.training.worker.speed import SpeedMeter
@@ -219,7 +219,9 @@ class StepGradients:
         try:
             if self._spec.table.rows:
                 at = None if discarded else step
-                call = await self._thread.pull_rows(Examples("train", window.epoch, span, at, info))
+                call = await self._thread.pull_rows(
+                    SparseExamples("train", window.epoch, span, at, info)
+                )
             pulled = self._now() - started if call else 0.0
             weights = self._prefetcher.weights()
             result, rows = await self._thread.train(
@@ -244,7 +246,7 @@ class StepGradients:
         encode = partial(self._table.encode, total.values, feedback=total.examples > 0)
         encoded = await self._thread.run(encode)
         self._reporter.pending.record_time(network=self._now() - started)
-        return total._replace(encoded=cast(Encoded, encoded))
+        return total._replace(encoded=cast(EncodedGradient, encoded))
 
     # The microbatch that starts ahead
 
@@ -269,7 +271,7 @@ class StepGradients:
         info = self._info(window, step, leaves_of(first, thread.max_subtree)[0])
         span = window.microbatch(step, first.start)
         if table.rows:
-            thread.plan_ahead(Examples("train", window.epoch, span, step, info))
+            thread.plan_ahead(SparseExamples("train", window.epoch, span, step, info))
         elif overlapped is not None:
             overlap = Overlap(self._table, has_weights=False)
             out = self._acquire()

@@ -12,7 +12,7 @@ from nodes.builtin.models.layers.convolution import Conv2d
 from nodes.builtin.models.layers.dense import Dense
 from nodes.builtin.models.layers.elementwise import Gelu
 from nodes.builtin.models.layers.interface import BaseLayer
-from nodes.builtin.models.layers.merging import ElementwiseMerge, Slice
+from nodes.builtin.models.layers.merging import ElementwiseMerge, SliceLayer
 from nodes.builtin.models.layers.normalization import LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
 from nodes.builtin.models.layers.sequences import Attention, DenseEmbedding, Lstm, PositionEmbedding
@@ -273,7 +273,7 @@ def _compute(jax: Any, layer: BaseLayer, params: list[Any], inputs: list[Any]) -
             return jax.nn.gelu(x, approximate=False)
         case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)
-        case Slice():
+        case SliceLayer():
             return jax.lax.slice_in_dim(x, layer.start, layer.stop, axis=layer.axis + 1)
         case Attention() if len(inputs) == 1:
             shape = (len(x), layer.steps, layer.heads, layer.units // layer.heads)

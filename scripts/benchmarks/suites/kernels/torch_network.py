@@ -15,7 +15,7 @@ from nodes.builtin.models.layers.elementwise import Gelu
 from nodes.builtin.models.layers.interface import BaseLayer
 from nodes.builtin.models.layers.merging import (
     ElementwiseMerge,
-    Slice,
+    SliceLayer,
 )
 from nodes.builtin.models.layers.normalization import LayerNorm
 from nodes.builtin.models.layers.pooling import Pool2d
@@ -128,7 +128,7 @@ def _compute(torch: Any, layer: BaseLayer, module: Any, inputs: list[Any]) -> An
             return functional.gelu(x)
         case ElementwiseMerge(kind="add"):
             return sum(inputs[1:], x)
-        case Slice():
+        case SliceLayer():
             return x.narrow(layer.axis + 1, layer.start, layer.stop - layer.start)
         case Conv2d() | LayerNorm():
             return module(x)

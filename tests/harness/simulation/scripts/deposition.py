@@ -37,7 +37,7 @@ class Deposition:
         self._has_frozen = False
         self._is_overtaken = asyncio.Event()
         self._may_hear = asyncio.Event()
-        peer = worker.member.peer
+        peer = worker.launched.peer
         assert peer is not None
         for pool in (peer.pool, peer.blob_pool):
             pool.request = partial(self._request, pool.request)  # type: ignore[method-assign]
@@ -61,7 +61,7 @@ class Deposition:
     async def _freeze(self) -> None:
         run = self._run
         name = self._worker.name
-        process = self._worker.member.process
+        process = self._worker.launched.process
         run.cluster.record(f"fault: {name} freezes before {self._kind.__name__}")
         run.loop.freeze(process)
         for other in (run.cluster.host, *run.peers):

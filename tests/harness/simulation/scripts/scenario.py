@@ -36,15 +36,15 @@ ROUTES: tuple[Route, ...] = ("step", "step", "step", *get_args(Route))
 LIMITS = (
     ("nodes.frameworks.state_files.RANGE_BYTES", 32),
     ("nodes.frameworks.worker.cluster_group.WAKE_SIZE", 8),
-    ("paramserver.training.replica.layout.CHUNK_OVERHEAD", 10),
-    ("paramserver.training.replica.layout.MIN_SPREAD_BYTES", 200),
+    ("paramserver.training.member.layout.CHUNK_OVERHEAD", 10),
+    ("paramserver.training.member.layout.MIN_SPREAD_BYTES", 200),
     ("paramserver.shard.reducer.service.MAX_INLINE_SIZE", 20),
     ("paramserver.shard.reducer.service.MAX_INLINE_BYTES", 150),
-    ("paramserver.training.replica.collective.MAX_POLLS", 3),
-    ("paramserver.training.replica.collective.MAX_UPLOADS", 2),
+    ("paramserver.training.member.collective.MAX_POLLS", 3),
+    ("paramserver.training.member.collective.MAX_UPLOADS", 2),
 )
 """Small limits. With the last two, a worker that gets no replies would not reach every chunk."""
-SMALL_WINDOW = ("paramserver.training.replica.totals.WINDOW_SIZE", 200)
+SMALL_WINDOW = ("paramserver.training.member.totals.WINDOW_SIZE", 200)
 """The limit with which the collectives of mixed types, and the compressed ones, are large."""
 
 
@@ -82,7 +82,7 @@ class ScriptScenario:
         deposed_before: The request before which it freezes.
         wakes_at_end: True if it wakes up at the last checkpoint, instead of at the next one.
         losses: The losses of whole hosts, in the order of their steps.
-        interrupts: The step in which a shard dies when only some replicas have its totals.
+        interrupts: The step in which a shard dies when only some members have its totals.
         kills_last_main: True if the main worker dies in the code that only it runs at the end.
         seek: The seconds that a joining or resumed worker needs for each batch that it skips.
         route: How a newcomer gets from its first preview to the members.

@@ -12,7 +12,7 @@ from paramserver.base.identity import PeerId
 from paramserver.client.routing import Router
 from paramserver.client.table import TableClient
 from paramserver.cluster.map import ClusterMap
-from paramserver.cluster.map_entries import Block, TableEntry
+from paramserver.cluster.map_entries import SliceBlock, TableEntry
 from paramserver.cluster.map_view import RemoteMap
 from paramserver.config.spec.slicing import MIN_SLICE_BYTES
 from paramserver.config.spec.table import TableSpec
@@ -38,7 +38,7 @@ ME = PeerId("me", 1)
 def cluster_map(revision: int, *peers: FakePeer, attempt: int = 1) -> ClusterMap:
     """Return a map whose table "t" is spread over peers."""
     share = SLICES // len(peers)
-    blocks = tuple(Block(share, (place,), revision) for place in range(len(peers)))
+    blocks = tuple(SliceBlock(share, (place,), revision) for place in range(len(peers)))
     entry = TableEntry(
         spec=TableSpec(size=SIZE, min_slice_bytes=MIN_SLICE_BYTES), attempt=attempt, blocks=blocks
     )

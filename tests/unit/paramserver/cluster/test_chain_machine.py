@@ -12,7 +12,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from paramserver.base.identity import PeerId
-from paramserver.cluster.chain import READ_LEASE_DURATION, Batch, Position, Replica, ReplicaRole
+from paramserver.cluster.chain import (
+    READ_LEASE_DURATION,
+    ChangeBatch,
+    Position,
+    Replica,
+    ReplicaRole,
+)
 from paramserver.errors import Moved, NotReady
 
 PICK = st.integers(0, 999)
@@ -49,7 +55,7 @@ class Member:
 
     replica: Replica[int]
     log: list[int] = field(default_factory=list)
-    pending_acks: list[tuple[Member, Batch[int], int]] = field(default_factory=list)
+    pending_acks: list[tuple[Member, ChangeBatch[int], int]] = field(default_factory=list)
     """Received batches that it has not acknowledged: (sender, batch, awaited batch_seq)."""
 
 
@@ -65,7 +71,7 @@ class Chains(RuleBasedStateMachine):
         self.changes = 0
         self.promised: dict[int, float] = {}
         self.members: dict[PeerId, Member] = {}
-        self.wire: list[tuple[Member, PeerId, Batch[int], list[int]]] = []
+        self.wire: list[tuple[Member, PeerId, ChangeBatch[int], list[int]]] = []
         self.peers = 3
         first = Map(1, tuple(PeerId(f"peer-{at}", 1) for at in range(3)))
         self.maps = [first]

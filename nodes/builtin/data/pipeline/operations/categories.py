@@ -15,7 +15,7 @@ from typing_extensions import override
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig, Width
 from nodes.builtin.data.pipeline.hashing import hash_strings
 from nodes.builtin.data.pipeline.inputs import quote, read_strings
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import (
     Ints,
     Ragged,
@@ -60,7 +60,7 @@ def _as_strings(value: Strings | Doubles) -> Strings:
     return value if isinstance(value, Strings) else read_strings(pa.array(value))
 
 
-class OneHot(Operation):
+class OneHot(ColumnOperation):
     """Encodes a column as one 0/1 feature per category.
 
     In a column of tokens, a row has a 1 for each token that it contains.
@@ -143,7 +143,7 @@ class OneHot(Operation):
         return [Ragged.one_hot(indices)]
 
 
-class Hash(Operation):
+class Hash(ColumnOperation):
     """Counts categories or tokens in ``features`` hashed buckets, without a vocabulary."""
 
     accepts = ("category", "tokens", "number", "text")

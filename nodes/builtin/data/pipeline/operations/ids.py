@@ -12,7 +12,7 @@ from typing_extensions import override
 from nodes.builtin.data.pipeline.config import Digits, IdScale, StepConfig
 from nodes.builtin.data.pipeline.hashing import hash_strings, string_ids
 from nodes.builtin.data.pipeline.inputs import Input, read_strings
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.operations.lists import Index
 from nodes.builtin.data.pipeline.values import Ragged, Strings, Tokens, Value, ValueCounts
 from nodes.builtin.data.readers.in_memory import SPARSE_COLUMN
@@ -20,7 +20,7 @@ from nodes.builtin.data.readers.tabular.cells import parse_numbers, without_miss
 from paramserver.base import Doubles
 
 
-class MakeIds(Operation):
+class MakeIds(ColumnOperation):
     """Converts every value to an id, without a vocabulary.
 
     The id is the value itself if that is an integer, and otherwise its hash, plus the column's offset.

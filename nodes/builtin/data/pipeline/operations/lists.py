@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_FEATURES, StepConfig
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.scaling import Transform
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
@@ -23,7 +23,7 @@ MAX_UNPACKED = 256
 Index = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 
 
-class Vector(Operation):
+class Vector(ColumnOperation):
     """Turns a column of equally long lists into one standardized feature per list position.
 
     A missing value becomes 0.
@@ -84,7 +84,7 @@ def _matrix(lists: Ragged, length: int) -> Doubles:
     return matrix
 
 
-class Summarize(Operation):
+class Summarize(ColumnOperation):
     """Reduces lists of any length to the count, mean, minimum and maximum of their numbers."""
 
     accepts = ("list",)
@@ -107,7 +107,7 @@ class Summarize(Operation):
         return [count, mean, low, high]
 
 
-class SelectSparse(Operation):
+class SelectSparse(ColumnOperation):
     """Turns a column of sparse rows into one feature for each index that it keeps from training.
 
     Values are divided by their index's largest magnitude, so zeros stay zeros and ones stay ones.

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_BINS, StepConfig
-from nodes.builtin.data.pipeline.operations.interface import Operation
+from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base import Doubles
@@ -64,7 +64,7 @@ def _format(number: float) -> str:
     return repr(number).removesuffix(".0")
 
 
-class _NumberOperation(Operation):
+class _NumberOperation(ColumnOperation):
     accepts = ("number", "feature")
 
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from nodes.builtin.data.readers.tabular.columns import cast_dictionaries
 from nodes.builtin.data.readers.tabular.database import BATCH_BYTES, width_factor
-from nodes.builtin.data.readers.tabular.frames import Frame
+from nodes.builtin.data.readers.tabular.frames import FrameReader
 from nodes.builtin.data.readers.tabular.spool import Spool
 from nodes.errors import DataError
 
@@ -21,7 +21,7 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
     next and float in a third. The stream is therefore spooled to disk until its types are known.
 
     Args:
-        stream: Arrow batches, or anything else that `Frame` accepts. It is read once.
+        stream: Arrow batches, or anything else that `FrameReader` accepts. It is read once.
         scratch: The directory for the temporary file.
         name: The stream's name in messages to the user.
 
@@ -38,8 +38,8 @@ def unify_stream(stream: Iterable[object], scratch: Path, name: str = "data") ->
         for item in stream:
             if isinstance(item, pa.RecordBatch | pa.Table) and not len(item):
                 continue  # an empty partition may have no columns
-            frame = Frame(item, name).arrow
-            categorical |= Frame(frame, name, flatten=True).categorical
+            frame = FrameReader(item, name).arrow
+            categorical |= FrameReader(frame, name, flatten=True).categorical
             frame = _decoded(frame)
             try:
                 schema = pa.unify_schemas([schema, frame.schema], promote_options="permissive")

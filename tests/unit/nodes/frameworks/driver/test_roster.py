@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from nodes.frameworks.description import Description, Digest, Identity
+from nodes.frameworks.description import Description, Digest, ScriptIdentity
 from nodes.frameworks.driver.roster import HEALTHY_AFTER, MAX_FAILURES, Roster
 from nodes.frameworks.messages import Line, ReportScript, ScriptEnd
 from nodes.frameworks.settings import load_script_config
@@ -116,13 +116,13 @@ def test_a_new_main_worker_continues_the_output_without_repeating_it() -> None:
     setup = Line("stdout", "x")
     first = Line("stdout", "1", 40)
     second = Line("stdout", "2", 40, 1)
-    roster.record(report("a", speaks=True, lines=[setup, first], status="10%"), None, 0)
+    roster.record(report("a", shows_output=True, lines=[setup, first], status="10%"), None, 0)
     roster.record(report("a", 2, lines=[setup]), None, 0)
     assert roster.status == ""
-    roster.record(report("b", speaks=True, lines=[first, second], status="20%"), None, 0)
+    roster.record(report("b", shows_output=True, lines=[first, second], status="20%"), None, 0)
     assert (roster.messages, roster.status) == ([setup, first, second], "20%")
     roster.begin_attempt()
-    roster.record(report("a", 2, speaks=True, lines=[first]), None, 0)
+    roster.record(report("a", 2, shows_output=True, lines=[first]), None, 0)
     assert roster.messages == [setup, first, second, first]
 
 
@@ -195,7 +195,7 @@ def said(roster: Roster) -> str:
 def test_a_replacement_with_other_code_is_turned_away_and_another_version_is_a_warning() -> None:
     def script(content: str, version: str) -> Description:
         modules = {"net": Digest(label="net.py", hash=content)}
-        identity = Identity(modules=modules, versions={"torch": version})
+        identity = ScriptIdentity(modules=modules, versions={"torch": version})
         return SCRIPT.model_copy(update={"identity": identity})
 
     roster = Roster("r", ["a", "b"])

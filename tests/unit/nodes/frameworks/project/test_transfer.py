@@ -210,7 +210,7 @@ async def test_a_model_whose_writer_was_killed_is_neither_returned_nor_kept(proj
     assert read(project) == read(there) == {"best.pt": "complete"}
 
 
-async def test_a_barrier_reaches_each_host_once_and_late_joiners_too(project: Path) -> None:
+async def test_a_barrier_reaches_each_host_once_and_newcomers_too(project: Path) -> None:
     write(project, {"best.pt": "earlier run", "deleted": ""})
     run = Run(project)
     outputs, there = await run.main_worker("a")

@@ -22,8 +22,8 @@ from nodes.frameworks.state import (
     NUMPY,
     Attributes,
     Generators,
+    OpenState,
     ScriptState,
-    Snapshot,
     decode,
     encode,
     export_model,
@@ -106,20 +106,20 @@ def test_what_cannot_be_saved_is_refused_at_once_and_by_name() -> None:
 
 def test_objects_and_variables_are_loaded_in_place(tmp_path: Path) -> None:
     models = [Model(), Model()]
-    donor, joiner = map(registered, models)
+    source, newcomer = map(registered, models)
     models[0].weight += 1
-    donor.variables.best = 0.5
-    donor.variables["same"] = models[0].weight
-    donor.save(tmp_path / "state", {"position": (1, 2)})
+    source.variables.best = 0.5
+    source.variables["same"] = models[0].weight
+    source.save(tmp_path / "state", {"position": (1, 2)})
     expected = random.random()
     weight = models[1].weight
-    snapshot = Snapshot(tmp_path / "state", NUMPY)
-    joiner.load(snapshot, final=True)
+    snapshot = OpenState(tmp_path / "state", NUMPY)
+    newcomer.load(snapshot, final=True)
     assert snapshot.loop == {"position": (1, 2)}
-    assert joiner.variables.same is models[1].weight is weight
-    assert joiner.checksums() == donor.checksums()
-    assert list(donor.checksums()) == ["Model.weight"]
-    assert joiner.variables.best == 0.5
+    assert newcomer.variables.same is models[1].weight is weight
+    assert newcomer.checksums() == source.checksums()
+    assert list(source.checksums()) == ["Model.weight"]
+    assert newcomer.variables.best == 0.5
     assert random.random() == expected
 
 
@@ -127,7 +127,7 @@ def test_objects_and_variables_are_loaded_in_place(tmp_path: Path) -> None:
 def test_other_objects_are_refused(tmp_path: Path, other: object, named: str) -> None:
     registered(Model()).save(tmp_path / "state", None)
     state = registered(other)
-    snapshot = Snapshot(tmp_path / "state", NUMPY)
+    snapshot = OpenState(tmp_path / "state", NUMPY)
     state.load(snapshot, final=False)
     with pytest.raises(UserError, match=named):
         state.load(snapshot, final=True)
@@ -147,7 +147,7 @@ def test_a_model_file_is_no_state_file(tmp_path: Path) -> None:
     export_model(tmp_path / "state", tmp_path / "model")
     assert load_file(tmp_path / "model") == {}
     with pytest.raises(BadCheckpoint, match="not a script's state"):
-        Snapshot(tmp_path / "model", NUMPY)
+        OpenState(tmp_path / "model", NUMPY)
 
 
 def test_the_objects_of_earlier_phases_are_not_kept_alive() -> None:
@@ -194,18 +194,18 @@ class Trainer:
         return self.count, self.is_first, self.history, self.best, [one.tolist() for one in arrays]
 
 
-def test_changed_attributes_reach_a_joiner_and_the_others_stay_its_own(tmp_path: Path) -> None:
-    donor = Trainer("a")
-    joiner = Trainer("b")
-    donor.train()
-    donor.state.save(tmp_path / "state", None)
+def test_changed_attributes_reach_a_newcomer_and_the_others_stay_its_own(tmp_path: Path) -> None:
+    source = Trainer("a")
+    newcomer = Trainer("b")
+    source.train()
+    source.state.save(tmp_path / "state", None)
     # as if by code that opens the epoch
-    joiner.is_first = True
-    history = joiner.history
-    joiner.state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
-    assert (joiner.values(), joiner.host) == (donor.values(), "b")
-    assert joiner.history is history
-    assert joiner.state.variable_checksums() == donor.state.variable_checksums()
+    newcomer.is_first = True
+    history = newcomer.history
+    newcomer.state.load(OpenState(tmp_path / "state", NUMPY), final=True)
+    assert (newcomer.values(), newcomer.host) == (source.values(), "b")
+    assert newcomer.history is history
+    assert newcomer.state.variable_checksums() == source.state.variable_checksums()
 
 
 def test_shared_variables_overwrite_neither_the_model_nor_the_data() -> None:
@@ -236,26 +236,26 @@ def test_a_tensor_with_two_names_counts_once_toward_a_marks_size() -> None:
 
 
 def test_a_view_that_reuses_the_first_ones_id_does_not_overwrite_the_data(tmp_path: Path) -> None:
-    donor = Trainer("a")
-    joiner = Trainer("b")
-    del donor.batch
-    donor.batch = donor.data[2:]
-    donor.state.save(tmp_path / "state", None)
-    joiner.state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
-    assert joiner.values() == donor.values()
+    source = Trainer("a")
+    newcomer = Trainer("b")
+    del source.batch
+    source.batch = source.data[2:]
+    source.state.save(tmp_path / "state", None)
+    newcomer.state.load(OpenState(tmp_path / "state", NUMPY), final=True)
+    assert newcomer.values() == source.values()
 
 
 def test_a_method_in_an_attribute_stays_bound() -> None:
-    donor = Trainer("a")
-    joiner = Trainer("b")
-    assert decode(encode(donor.values, NUMPY), NUMPY, joiner.train) == joiner.values
+    source = Trainer("a")
+    newcomer = Trainer("b")
+    assert decode(encode(source.values, NUMPY), NUMPY, newcomer.train) == newcomer.values
 
 
 def test_an_object_that_only_the_loop_creates_is_refused(tmp_path: Path) -> None:
-    (donor := Trainer("a")).best = Model()
-    donor.state.save(tmp_path / "state", None)
+    (source := Trainer("a")).best = Model()
+    source.state.save(tmp_path / "state", None)
     with pytest.raises(UserError, match=r"Trainer.best is a Model .* create it before the loop"):
-        Trainer("b").state.load(Snapshot(tmp_path / "state", NUMPY), final=True)
+        Trainer("b").state.load(OpenState(tmp_path / "state", NUMPY), final=True)
 
 
 def test_the_variables_that_have_changed_and_are_not_registered_are_suspects() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.config import SshConfig
 from paramserver.launch.managers.ssh import connection as connections
-from paramserver.launch.managers.ssh.cache import MARKER, Cache
+from paramserver.launch.managers.ssh.cache import MARKER, SoftwareCache
 from paramserver.launch.managers.ssh.requirements import find_packages
 from paramserver.launch.managers.ssh.wheel import own_wheel, pack
 from tests.harness.process import wait_for_exit
@@ -24,24 +24,28 @@ def fill(directory: Path, _lock: int) -> None:
 
 
 @pytest.fixture
-def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cache]:
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SoftwareCache]:
     monkeypatch.setattr(os, "sync", lambda: None)  # it would wait for all other tests' files
-    with closing(Cache(tmp_path, 150)) as opened:
+    with closing(SoftwareCache(tmp_path, 150)) as opened:
         yield opened
 
 
 @pytest.mark.parametrize("remains", ["half", MARKER])
-def test_interrupted_entry_is_built_again_once(cache: Cache, tmp_path: Path, remains: str) -> None:
+def test_interrupted_entry_is_built_again_once(
+    cache: SoftwareCache, tmp_path: Path, remains: str
+) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / remains).touch()
     assert sorted(os.listdir(cache.use("a", fill))) == [MARKER, "content"]
     cache.use("a", lambda *_: pytest.fail("a complete entry was built again"))
 
 
-def test_oldest_entries_are_evicted_unless_they_are_in_use(cache: Cache, tmp_path: Path) -> None:
+def test_oldest_entries_are_evicted_unless_they_are_in_use(
+    cache: SoftwareCache, tmp_path: Path
+) -> None:
     os.utime(cache.use("used", fill) / MARKER, (1, 1))
     (tmp_path / "interrupted").mkdir()
-    with closing(Cache(tmp_path, 150)) as other:
+    with closing(SoftwareCache(tmp_path, 150)) as other:
         os.utime(other.use("old", fill) / MARKER, (2, 2))
         other.use("new", fill)
     other.evict()

@@ -91,7 +91,7 @@ def test_assignment_size_follows_worker_speed(seconds: float, pushes: int) -> No
 
 
 @pytest.mark.parametrize("combine", ["solver", "update"])
-def test_late_joiner_is_measured_before_it_gets_work(combine: Combine) -> None:
+def test_late_worker_is_measured_before_it_gets_work(combine: Combine) -> None:
     table = TableSpec(size=10, consistency="bsp", microbatches=4, combine=combine)
     run = TableRun(spec(table=table), 0.0)
     start_run(run, A)

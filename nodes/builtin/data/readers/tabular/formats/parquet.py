@@ -15,7 +15,7 @@ import pyarrow.parquet as pq
 from nodes.builtin.data.error_messages import translate_file_errors
 from nodes.builtin.data.readers.decompression import max_decompressed_size
 from nodes.builtin.data.readers.tabular import database
-from nodes.builtin.data.readers.tabular.nested import Leaf, find_leaves, is_categorical
+from nodes.builtin.data.readers.tabular.nested import LeafColumn, find_leaves, is_categorical
 from nodes.builtin.data.readers.tabular.parts import ReadOptions, Reject, unique_names
 from nodes.errors import DataError
 from paramserver.base import open_file, regular_file_size
@@ -190,7 +190,7 @@ def _list_length(value: str, element: Any) -> str:
     return f"{total} + coalesce(list_sum(list_transform({value}, lambda x: {size})), 0)"
 
 
-def _read(leaf: Leaf, column: pa.Array) -> pa.Array:
+def _read(leaf: LeafColumn, column: pa.Array) -> pa.Array:
     values = leaf.read(column)
     # DuckDB reads durations as integers without a unit.
     return values.cast(leaf.type) if pa.types.is_duration(leaf.type) else values

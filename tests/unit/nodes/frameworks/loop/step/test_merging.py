@@ -49,7 +49,7 @@ def test_survivor_computes_larger_pieces_only_if_it_has_room(
     group.merged = [1]
     with (
         new_script(group),
-        mock.patch("nodes.frameworks.loop.Backend.memory_use", return_value=use),
+        mock.patch("nodes.frameworks.loop.FrameworkBackend.memory_use", return_value=use),
     ):
         run = NumpyRun(Model(1))
         for batch in run.steps([np.ones((16, 1), np.float32)] * 4):

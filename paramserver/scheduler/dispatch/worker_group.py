@@ -15,11 +15,11 @@ from paramserver.scheduler.dispatch.balancing import planned_shares
 from paramserver.scheduler.dispatch.microbatches import fit_microbatches
 from paramserver.scheduler.dispatch.previews import Previews
 from paramserver.scheduler.messages import (
+    MemberPlan,
+    MemberProgress,
     Place,
     PlanSwitch,
     Readiness,
-    ReplicaPlan,
-    ReplicaProgress,
 )
 from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.serialization import Peer
@@ -38,13 +38,13 @@ class Vacancy:
     Attributes:
         since: The time at which the wait for the next successor began.
         lost_successors: The number of successors that were lost before they were confirmed.
-        survivor: The replica that was asked to restart.
+        restarting: The member that was asked to restart.
         is_given_up: True if the run is stopping, so that no successor is sought.
     """
 
     since: float
     lost_successors: int = 0
-    survivor: Peer | None = None
+    restarting: Peer | None = None
     is_given_up: bool = False
 
 
@@ -66,38 +66,38 @@ class Handover:
 
 
 @dataclass
-class Replicas:
+class WorkerGroup:
     """The scheduler's record of a script's workers: which of them take part, and in which roles.
 
     Attributes:
         plan: The newest plan; None until the first worker has been chosen.
-        starts: The *replicas*, which are the members that have been given a state to start from, each
-            with the plan under which it starts. The other members are *joiners*.
+        starts: The *members*, which are the members that have been given a state to start from, each
+            with the plan under which it starts. The other members are *newcomers*.
         progress: The last report of each active worker, without its records.
-        published: The plan for whose joiners the source has published its state.
+        published: The plan for whose newcomers the source has published its state.
         published_at: The place at which it has saved that state.
-        newcomers: The replicas that are not confirmed yet, each with the place at which it has joined.
+        newcomers: The members that are not confirmed yet, each with the place at which it has joined.
         previews: What the workers outside the plan get ready from.
         deferred: The workers that enter the plan once the members hold at the start of an epoch.
         behind: The names of the workers that could not catch up within an epoch, until they join.
         has_rejected: True if a worker was not admitted, and no newcomer has been confirmed since.
         vacancy: The search for a main worker, if there is one.
-        switch: See `ReplicaPlan`.
+        switch: See `MemberPlan`.
         handover: The handover that is in progress, if any.
         appointed: The member to which the next plan gives the main role, because of a switch.
         required_until: The members that could not be set aside, each with the time of the next try.
-        main_left_at: See `ReplicaPlan`.
-        out_of_memory_at: See `ReplicaPlan`.
+        main_left_at: See `MemberPlan`.
+        out_of_memory_at: See `MemberPlan`.
         examples: The most examples that a step has had; 0 until the first step.
         max_microbatches: The most microbatches into which the script would divide such a step.
         unused: The names of the workers that were disabled or spares when the plan was made.
         lost: True if the attempt has failed in a way that the next attempt repairs.
     """
 
-    plan: ReplicaPlan | None = None
-    starts: dict[Peer, ReplicaPlan] = field(default_factory=dict)
-    progress: dict[Peer, ReplicaProgress] = field(default_factory=dict)
-    published: ReplicaPlan | None = None
+    plan: MemberPlan | None = None
+    starts: dict[Peer, MemberPlan] = field(default_factory=dict)
+    progress: dict[Peer, MemberProgress] = field(default_factory=dict)
+    published: MemberPlan | None = None
     published_at: Place = "step"
     newcomers: dict[Peer, Place] = field(default_factory=dict)
     previews: Previews = field(default_factory=Previews)
@@ -117,7 +117,7 @@ class Replicas:
     lost: bool = False
 
     @property
-    def joiners(self) -> list[PeerId]:
+    def awaiting_state(self) -> list[PeerId]:
         """The workers in the plan that are still waiting for another worker's state to start from."""
         return [peer for peer in self.plan.members if peer not in self.starts] if self.plan else []
 
@@ -149,18 +149,18 @@ class Replicas:
         self.required_until.pop(peer, None)
         self.previews.assigned.pop(peer, None)
 
-    def found(self, founder: PeerId, microbatches: int) -> None:
-        """Create the attempt's first plan, in which ``founder`` is the only worker and the main one.
+    def start(self, first: PeerId, microbatches: int) -> None:
+        """Create the attempt's first plan, in which ``first`` is the only worker and the main one.
 
         That worker starts from the last checkpoint, or else from the beginning of the script.
         """
-        self.plan = ReplicaPlan(1, [founder], [microbatches], main=founder, source=founder)
-        self.starts[founder] = self.plan
+        self.plan = MemberPlan(1, [first], [microbatches], main=first, source=first)
+        self.starts[first] = self.plan
 
     def admit(self) -> bool:
         """Let the joining workers start whose initial state is uploaded; return True if any did.
 
-        They may start only once every replica has reached the boundary at which that state was saved.
+        They may start only once every member has reached the boundary at which that state was saved.
         Until then, a sum of gradients that the state includes could still be lost, and be computed
         again with a different result.
         """
@@ -170,11 +170,11 @@ class Replicas:
             for peer, start in self.starts.items()
         ):
             return False
-        admitted = [peer for peer in self.joiners if peer in plan.members]
+        admitted = [peer for peer in self.awaiting_state if peer in plan.members]
         self.starts |= dict.fromkeys(admitted, plan)
         for peer in admitted:
             self.previews.assigned.pop(peer, None)
-        # A worker that joins at `prepare` skips nothing, so its state is as good as the founder's.
+        # A worker that joins at `prepare` skips nothing, so its state is as good as the first worker's.
         if self.published_at != "prepare":
             self.newcomers |= dict.fromkeys(admitted, self.published_at)
         self.published = None
@@ -254,7 +254,7 @@ class Replicas:
 
     def _assign_roles(
         self, members: list[PeerId], main: PeerId | None, *, waits_for_main: bool
-    ) -> ReplicaPlan:
+    ) -> MemberPlan:
         """Return the newest plan with these members and their roles, but with the old shares."""
         assert self.plan is not None
         hold: Place | None = "epoch_start" if self.deferred else None
@@ -262,7 +262,7 @@ class Replicas:
         restarting = None
         waits_for_main |= self.handover is not None
         if main is None and self.vacancy is not None:
-            restarting = self.vacancy.survivor
+            restarting = self.vacancy.restarting
             if self.vacancy.is_given_up or restarting == source:
                 hold = "loop_end"  # the source must get past an epoch's start to save a checkpoint
             elif waits_for_main:
@@ -321,7 +321,7 @@ class Replicas:
         """Return the workers among which a step's microbatches are divided, in the plan's order."""
         return _usable(self.plan.members, workers) if self.plan else []
 
-    def publish(self, draft: ReplicaPlan, count: int, workers: Workers, now: float) -> None:
+    def publish(self, draft: MemberPlan, count: int, workers: Workers, now: float) -> None:
         """Make `draft` the current plan, and divide `count` microbatches per step among its workers.
 
         The workers' shares follow their `planned_speeds`.

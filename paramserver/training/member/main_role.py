@@ -1,13 +1,13 @@
-"""A replica's part in keeping the main worker's work from being dropped."""
+"""A member's part in keeping the main worker's work from being dropped."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from paramserver.base import PeerId
-from paramserver.scheduler.messages import ReplicaPlan, RoleNote
-from paramserver.training.replica.session import Session
-from paramserver.training.replica.skipped import SkippedCode
+from paramserver.scheduler.messages import MemberPlan, RoleNote
+from paramserver.training.member.session import SchedulerSession
+from paramserver.training.member.skipped import SkippedCode
 
 
 class MainRole:
@@ -23,7 +23,7 @@ class MainRole:
         is_at_step_start: True from the boundary before a step until the next collective.
     """
 
-    def __init__(self, session: Session, plan: ReplicaPlan) -> None:
+    def __init__(self, session: SchedulerSession, plan: MemberPlan) -> None:
         self._session = session
         self._skipped = SkippedCode(plan.main)
         self._has_returned_all = False  # until the next check-in
@@ -93,7 +93,7 @@ class MainRole:
         self._is_new = False
         self._follow(main if main in notes else None)
 
-    def adopt(self, plan: ReplicaPlan) -> None:
+    def adopt(self, plan: MemberPlan) -> None:
         """Follow a plan that the workers have adopted at a boundary."""
         self.meets = False
         self.is_leaving = False

@@ -1,4 +1,4 @@
-"""A replica's access to the sparse tables of its run.
+"""A member's access to the sparse tables of its run.
 
 The run's table takes one step for each step of the script. All workers know a step's whole gradient,
 and each of them pushes it as the step's only microbatch. The shards apply the first push and ignore the
@@ -22,19 +22,19 @@ from paramserver.config import Keys, RowBlock, Rows
 from paramserver.errors import TryAgain
 from paramserver.shard.messages import SliceVersion
 from paramserver.training.context import run_router
-from paramserver.training.replica.session import Session
+from paramserver.training.member.session import SchedulerSession
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
 
 T = TypeVar("T")
 
 
-class ReplicaRows:
-    """Pulls and pushes rows for one replica. Its coroutines raise like those of `ScriptReplica`.
+class MemberRows:
+    """Pulls and pushes rows for one member. Its coroutines raise like those of `ScriptMember`.
 
     The argument ``table`` is a position in `TableSpec.sparse_tables`.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: SchedulerSession) -> None:
         assert session.spec.table is not None
         self._session = session
         self._spec = session.spec.table

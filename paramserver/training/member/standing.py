@@ -20,7 +20,7 @@ class Standing:
             attempt's first worker has run.
         is_confirmed: True once it has shown that it agrees with the older workers.
         skipped_setup: True if it has skipped set-up code that only the main worker runs.
-        has_main_code: See `ReplicaProgress`, as for ``delivers_files``.
+        has_main_code: See `MemberProgress`, as for ``delivers_files``.
         rejection: What becomes of the worker, if it was not admitted.
     """
 

@@ -11,7 +11,8 @@ totals. Once that chunk has closed, no member needs them again.
 The chunks are cut so that each host with a reducer gets an equal share. All workers must cut alike, but
 may have different cluster maps. So each names its number of such hosts when it checks in, and the
 oldest worker's number applies to the next collective. The first one under a plan assumes a host for
-each worker, because a joiner has seen no check-in. If the reducers change, the chunks stay as they are.
+each worker, because a newcomer has seen no check-in. If the reducers change, the chunks stay as they
+are.
 
 With compression, a worker encodes each chunk with error feedback (Seide et al. 2014): it keeps the
 error of the encoding as a *residual*, and adds that to the same chunk of its next contribution.
@@ -32,7 +33,7 @@ from paramserver.base import Backoff, Floats, PauseAwareClock, PeerId, Span, plu
 from paramserver.config import ScriptRunSpec
 from paramserver.errors import BadMessage, UserError
 from paramserver.rpc import Buffer, RequestMessage, decode, encode
-from paramserver.scheduler.messages import CheckIn, ReplicaPlan, RoleNote
+from paramserver.scheduler.messages import CheckIn, MemberPlan, RoleNote
 from paramserver.shard import (
     STORAGE_TYPES,
     Elements,
@@ -55,16 +56,16 @@ from paramserver.shard.reducer.messages import (
     frame,
     unframe,
 )
-from paramserver.training.replica.interface import Total
-from paramserver.training.replica.layout import (
+from paramserver.training.member.interface import Total
+from paramserver.training.member.layout import (
     addresses_by_host,
     first_subtree,
     layout_of,
     parts_of,
     reducer_of,
 )
-from paramserver.training.replica.session import Session
-from paramserver.training.replica.totals import TotalWindow, bytes_of
+from paramserver.training.member.session import SchedulerSession
+from paramserver.training.member.totals import TotalWindow, bytes_of
 from paramserver.training.worker.reporter import TRANSIENT_ERRORS
 from paramserver_kernels.codec import Codec
 from paramserver_kernels.engine.magnitude import is_bounded
@@ -82,8 +83,8 @@ hosts than that, a worker sends a chunk for each, or else the links of the other
 END_LABEL = "the end of the script"
 
 
-class Call(NamedTuple):
-    """The arguments of `ScriptReplica.begin`, the collective's number, and the `RoleNote`."""
+class CollectiveCall(NamedTuple):
+    """The arguments of `ScriptMember.begin`, the collective's number, and the `RoleNote`."""
 
     number: int
     label: str
@@ -119,10 +120,10 @@ def _zeros(dtype: FloatType) -> Elements:
     return np.full(MAX_CHUNK_SIZE, 0x8000, np.uint16).view(STORAGE_TYPES[dtype])
 
 
-class Collective:
+class MemberCollective:
     """One worker's side of a collective, such as the addition of all workers' gradients in a step.
 
-    `ScriptReplica.begin` creates it. The work is divided into parts, such as microbatches. Call `next`
+    `ScriptMember.begin` creates it. The work is divided into parts, such as microbatches. Call `next`
     to get some parts, compute them, pass their sums to `send`, and call `finish`. Repeat that until
     `next` returns the `Total`. Call all methods on the peer's event loop.
 
@@ -145,12 +146,12 @@ class Collective:
 
     def __init__(
         self,
-        session: Session,
-        plan: ReplicaPlan,
-        call: Call,
+        session: SchedulerSession,
+        plan: MemberPlan,
+        call: CollectiveCall,
         buffer: Floats,
         shares: Sequence[int],
-        previous: Collective | None,
+        previous: MemberCollective | None,
         residual: Floats | None,
         on_result: Callable[[dict[PeerId, RoleNote]], None],
     ) -> None:
@@ -203,7 +204,7 @@ class Collective:
 
         Raises:
             UserError: The oldest worker has begun a different collective, or the parts are too large.
-            ParamserverError: See `ScriptReplica`.
+            ParamserverError: See `ScriptMember`.
         """
         session = self._session
         layout = self._layout

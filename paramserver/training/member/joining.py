@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from paramserver.base import cancel_and_wait
 from paramserver.errors import ParamserverError, TryAgain, UserError
-from paramserver.scheduler.messages import Cursor, Preview, Readiness, ReplicaPlan
-from paramserver.training.replica.interface import SavedState, StateKey, StateStore
-from paramserver.training.replica.session import Session
+from paramserver.scheduler.messages import Cursor, MemberPlan, Preview, Readiness
+from paramserver.training.member.interface import SavedState, StateKey, StateStore
+from paramserver.training.member.session import SchedulerSession
 
 log = logging.getLogger(__name__)
 
@@ -23,21 +23,21 @@ MAX_PREVIEW_FAILURES = 3
 class Start(NamedTuple):
     """The plan under which a worker starts, and its state, or None to start at the script's top."""
 
-    plan: ReplicaPlan
+    plan: MemberPlan
     file: Path | None
 
 
 class JoinProtocol:
     """Fetches a worker's previews and its first state, and later offers previews to other workers.
 
-    The coroutines raise like those of `ScriptReplica`. Any thread may read the properties.
+    The coroutines raise like those of `ScriptMember`. Any thread may read the properties.
 
     Attributes:
         start: What the worker starts from, once it has fetched that. The transfer begins as soon as the
             scheduler allows it, whatever the script is doing, because the members wait for it.
     """
 
-    def __init__(self, session: Session, store: StateStore) -> None:
+    def __init__(self, session: SchedulerSession, store: StateStore) -> None:
         self.start: Start | None = None
         self._session = session
         self._store = store
@@ -99,12 +99,12 @@ class JoinProtocol:
         plan = session.state.start
         assert plan is not None
         session.standing.joined_at = session.state.place
-        is_founder = plan.generation == 1
-        key = None if is_founder else StateKey("admission", plan.generation)
+        is_first_worker = plan.generation == 1
+        key = None if is_first_worker else StateKey("admission", plan.generation)
         self.start = Start(plan, await self._fetch(key, plan))
         session.changes.notify()
 
-    async def _fetch(self, key: StateKey | None, origin: Preview | ReplicaPlan) -> Path | None:
+    async def _fetch(self, key: StateKey | None, origin: Preview | MemberPlan) -> Path | None:
         """Fetch a state, or raise `TryAgain` if that fails or the source of ``origin`` is lost."""
         session = self._session
         results: list[Path | ParamserverError | None] = []

@@ -18,28 +18,28 @@ from paramserver.errors import ParamserverError, RunEnded, TryAgain, UserError
 from paramserver.scheduler.messages import (
     MAX_REASON_CHARS,
     Cursor,
+    MemberPlan,
     Outcome,
     Place,
     Readiness,
-    ReplicaPlan,
     RoleNote,
     ScriptRecord,
 )
 from paramserver.shard.reducer.messages import MAX_PARTS, FloatType
-from paramserver.training.replica.collective import END_LABEL, Call, Collective
-from paramserver.training.replica.interface import (
+from paramserver.training.member.collective import END_LABEL, CollectiveCall, MemberCollective
+from paramserver.training.member.interface import (
     SavedState,
     StateKey,
     StateStore,
     StepSummary,
     Total,
 )
-from paramserver.training.replica.joining import JoinProtocol, Start
-from paramserver.training.replica.layout import merged_shares, parts_of
-from paramserver.training.replica.main_role import MainRole
-from paramserver.training.replica.rows import ReplicaRows
-from paramserver.training.replica.session import Session
-from paramserver.training.replica.totals import buffer_size
+from paramserver.training.member.joining import JoinProtocol, Start
+from paramserver.training.member.layout import merged_shares, parts_of
+from paramserver.training.member.main_role import MainRole
+from paramserver.training.member.rows import MemberRows
+from paramserver.training.member.session import SchedulerSession
+from paramserver.training.member.totals import buffer_size
 
 log = logging.getLogger(__name__)
 
@@ -55,19 +55,19 @@ A GAN needs two.
 
 
 class _Purpose(NamedTuple):
-    """Why a state is saved: for a plan's joiners, as a checkpoint, or before this worker ends."""
+    """Why a state is saved: for a plan's newcomers, as a checkpoint, or before this worker ends."""
 
-    admitting: ReplicaPlan | None = None
+    admitting: MemberPlan | None = None
     checkpoint: bool = True
     outcome: Outcome | None = None
     place: Place = "step"
 
 
-class ScriptReplica:
+class ScriptMember:
     """One incarnation of a script's worker, in one attempt of its run.
 
     `ScriptRole.join` creates it. Call all methods on the peer's event loop, except that any thread may
-    read the properties and call `share`. Once the replica has ended, each coroutine raises the reason:
+    read the properties and call `share`. Once the member has ended, each coroutine raises the reason:
 
     - `RunEnded`: the run is over, or this worker has left it. The process exits.
     - `TryAgain`: the worker was evicted, or the attempt has ended. The process starts the script again.
@@ -84,7 +84,11 @@ class ScriptReplica:
     """
 
     def __init__(
-        self, session: Session, store: StateStore, joins: JoinProtocol, preview: Path | None
+        self,
+        session: SchedulerSession,
+        store: StateStore,
+        joins: JoinProtocol,
+        preview: Path | None,
     ) -> None:
         plan = session.latest
         self.spec = session.spec
@@ -96,7 +100,7 @@ class ScriptReplica:
         self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
         self.main_role = MainRole(session, plan)
         self._count = 0  # the collectives under the adopted plan
-        self._current: Collective | None = None
+        self._current: MemberCollective | None = None
         self._buffer = aligned(0)
         self._residuals: dict[tuple[str, tuple[int, ...]], Floats] = {}  # the last used is last
         self._logged: dict[str, float] = {}
@@ -148,9 +152,9 @@ class ScriptReplica:
         return self.start
 
     @cached_property
-    def rows(self) -> ReplicaRows:
+    def rows(self) -> MemberRows:
         """The access to the sparse tables, which only a script that has some may use."""
-        return ReplicaRows(self._session)
+        return MemberRows(self._session)
 
     @property
     def is_main(self) -> bool:
@@ -169,7 +173,7 @@ class ScriptReplica:
         return self._session.latest.generation
 
     @property
-    def speaks(self) -> bool:
+    def shows_output(self) -> bool:
         """True if this worker's output is shown to the user.
 
         That holds for the main worker or, while there is none, for the oldest worker.
@@ -209,7 +213,7 @@ class ScriptReplica:
 
     @property
     def out_of_memory_at(self) -> int | None:
-        """See `ReplicaPlan`. The value is that of the newest plan that this worker knows."""
+        """See `MemberPlan`. The value is that of the newest plan that this worker knows."""
         return self._session.latest.out_of_memory_at
 
     def _shares(self, parts: int) -> Sequence[int]:
@@ -403,7 +407,7 @@ class ScriptReplica:
             collective.finish([b""], 0)
         return total
 
-    def _agreed_plan(self) -> ReplicaPlan:
+    def _agreed_plan(self) -> MemberPlan:
         """Return the newest plan that all live workers are known to have."""
         if len(self._session.live(self._plan)) == 1:
             return self._session.latest
@@ -414,12 +418,12 @@ class ScriptReplica:
             return self._current.offered
         return self._offered
 
-    def _adopt(self) -> ReplicaPlan | None:
+    def _adopt(self) -> MemberPlan | None:
         """Adopt the plan that the workers have agreed on, and return it if it has new members."""
         session = self._session
         old = self._plan
         plan = self._agreed_plan()
-        # After a collective, every joiner has its state. Without one, the plan changes only if they
+        # After a collective, every newcomer has its state. Without one, the plan changes only if they
         # are all gone.
         if self._count or plan.generation != old.generation:
             self._store.release(StateKey("admission", old.generation))
@@ -436,7 +440,7 @@ class ScriptReplica:
         return plan if joins else None
 
     async def _ask_to_save(self, purpose: _Purpose) -> bool:
-        if purpose.admitting is None:  # joiners do not wait for the upload of a checkpoint
+        if purpose.admitting is None:  # newcomers do not wait for the upload of a checkpoint
             await self._session.until(lambda: self._publishing is None)
         await self._session.until(lambda: not self._is_stopping)
         self._purpose = purpose
@@ -469,7 +473,7 @@ class ScriptReplica:
         """Wait until all workers have reached the end of the script.
 
         The method returns only in the worker that must save the final state, which then calls `saved`.
-        That call, and this one in all other workers, raises the reason why the replica has ended.
+        That call, and this one in all other workers, raises the reason why the member has ended.
 
         Args:
             needs_main: False if this worker has done all that it would have done as the main worker.
@@ -511,8 +515,8 @@ class ScriptReplica:
     async def saved(self, file: Path) -> None:
         """Hand over the state ``file`` that the caller wrote at the request of `boundary` or `end`.
 
-        Joiners fetch the state, and a checkpoint is uploaded, in the background. The call waits for the
-        upload if the worker is about to end, or if the run has sparse tables. Waiting keeps those
+        Newcomers fetch the state, and a checkpoint is uploaded, in the background. The call waits for
+        the upload if the worker is about to end, or if the run has sparse tables. Waiting keeps those
         tables at the state's step until they are saved too.
         """
         session = self._session
@@ -537,10 +541,10 @@ class ScriptReplica:
         if state.outcome is not None:
             await self._say_goodbye(state.outcome)
 
-    async def _offer(self, state: SavedState, plan: ReplicaPlan, place: Place) -> None:
-        """Offer a state to the joiners of ``plan``, and have the scheduler admit or evict them."""
+    async def _offer(self, state: SavedState, plan: MemberPlan, place: Place) -> None:
+        """Offer a state to the newcomers of ``plan``, and have the scheduler admit or evict them."""
         session = self._session
-        await session.flush()  # the joiners need the statistics up to this step
+        await session.flush()  # the newcomers need the statistics up to this step
         try:
             await self._store.offer(StateKey("admission", plan.generation), state)
         except ParamserverError as error:
@@ -590,7 +594,7 @@ class ScriptReplica:
         stream: str = "",
         dtypes: Sequence[FloatType] = (),
         exact: int = 0,
-    ) -> Collective:
+    ) -> MemberCollective:
         """Begin the next collective.
 
         Args:
@@ -614,19 +618,19 @@ class ScriptReplica:
         size = buffer_size(sum(sizes))
         if size > self._buffer.size:
             self._buffer = aligned(size)
-        # A joiner knows only the plan under which it starts, so the count restarts with each plan.
+        # A newcomer knows only the plan under which it starts, so the count restarts with each plan.
         session.collective = (plan.generation << 32) + self._count
         self._count = self._count + 1
         self._is_admitting = False
         role = self.main_role.check_in(leaving=self._leaving)
         dtypes = dtypes or ["float32" for _ in sizes]
-        call = Call(
+        call = CollectiveCall(
             session.collective, label, parts, tuple(sizes), tuple(dtypes), note, role, exact
         )
         session.costs.payload += call.payload(self.spec, is_compressible=bool(stream))
         residual = self._residual(stream, call.sizes) if stream else None
         shares = self._shares(parts)
-        self._current = Collective(
+        self._current = MemberCollective(
             session, plan, call, self._buffer, shares, previous, residual, self._receive_roles
         )
         return self._current
@@ -670,7 +674,7 @@ class ScriptReplica:
 
     def report_cursor(self, cursor: Cursor) -> None:
         """Report the script's position after a step."""
-        # A joiner cannot go back in its data, and a step without a collective does not wait for it.
+        # A newcomer cannot go back in its data, and a step without a collective does not wait for it.
         if not self._is_admitting:
             self._session.cursor = cursor
 
@@ -708,19 +712,19 @@ class ScriptReplica:
             self._session.report_soon()
 
     def leave(self) -> None:
-        """Leave the run at the next boundary. The last replica saves a checkpoint first."""
+        """Leave the run at the next boundary. The last member saves a checkpoint first."""
         if self.has_preview and not self._leaving:
             self._session.spawn(self._say_goodbye("left"))
         self._leaving = True
         self._session.changes.notify()
 
     async def finish_upload(self) -> None:
-        """Wait until the state that was saved last is published, or the replica has ended."""
+        """Wait until the state that was saved last is published, or the member has ended."""
         with contextlib.suppress(ParamserverError):
             await self._session.until(lambda: self._publishing is None)
 
     async def ended(self) -> ParamserverError:
-        """Wait until the replica has ended, even if its script is busy, and return the reason."""
+        """Wait until the member has ended, even if its script is busy, and return the reason."""
         try:
             await self._session.until(lambda: False)
         except ParamserverError as error:

@@ -1,4 +1,4 @@
-"""The values that a replica exchanges with its script, and the store of the script's state."""
+"""The values that a member exchanges with its script, and the store of the script's state."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ class Total(NamedTuple):
 
     Attributes:
         arrays: The sum of each array over all parts, added in float32 in the order of the reduction
-            tree. That of a 16-bit array is then scaled and rounded; see `Collective.weigh`. An entry
-            may be None if no part had it. A worker that is alone gets the arrays that it has sent.
+            tree. That of a 16-bit array is then scaled and rounded; see `MemberCollective.weigh`. An
+            entry may be None if no part had it. A worker that is alone gets the arrays that it has
+            sent.
         parts: The bytes of each part, in order.
         workers: The note of each worker that took part, by name, with the oldest worker first.
         is_borrowed: If True, the caller must not modify the arrays, and may read them only until it
@@ -108,10 +109,10 @@ class StateStore(Protocol):
     async def commit(self, state: SavedState) -> None:
         """Return once the driver has committed ``state`` as a checkpoint.
 
-        A replica commits one state at a time, in the background. The upload gives way to joiners.
+        A member commits one state at a time, in the background. The upload gives way to newcomers.
 
         Raises:
-            ParamserverError: The state could not be delivered. The replica then tries again at a later
+            ParamserverError: The state could not be delivered. The member then tries again at a later
                 boundary.
         """
 

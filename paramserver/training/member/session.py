@@ -1,4 +1,4 @@
-"""A replica's link to the scheduler: the plans that it follows, and the progress that it reports."""
+"""A member's link to the scheduler: the plans that it follows, and the progress that it reports."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ from paramserver.scheduler.messages import (
     Activity,
     AwaitPlan,
     Cursor,
+    MemberPlan,
+    MemberProgress,
     Outcome,
     Place,
     PlanState,
     Readiness,
     Rejection,
-    ReplicaPlan,
-    ReplicaProgress,
     ScriptRecord,
     Speed,
 )
 from paramserver.training.context import PeerContext
-from paramserver.training.replica.costs import StepCosts
-from paramserver.training.replica.standing import Standing
+from paramserver.training.member.costs import StepCosts
+from paramserver.training.member.standing import Standing
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.speed import SpeedMeter
 
@@ -51,7 +51,7 @@ MAX_UNREPORTED = 1 << 16
 """The most records that a worker keeps. Beyond that, the run's statistics miss the oldest."""
 
 
-class Session:
+class SchedulerSession:
     """A script worker's link to its scheduler, through which it gets plans and reports progress.
 
     A session lasts for one incarnation of the worker, and owns that worker's background tasks.
@@ -68,17 +68,17 @@ class Session:
         standing: What this process knows about its admission.
         source: The source on which the workers have agreed; see `is_source`.
         holding: The place at which this worker waits for a new plan, if it does.
-        switch: See `ReplicaProgress`, as for ``switch_obstacle``.
+        switch: See `MemberProgress`, as for ``switch_obstacle``.
         has_preview: True from this worker's first preview until it has the members' state.
-        wanted_preview: See `ReplicaProgress`, as for ``readiness`` and ``cursor``.
+        wanted_preview: See `MemberProgress`, as for ``readiness`` and ``cursor``.
         generation: The generation of the plan that this worker has adopted.
         collective: The number of the last collective that it has begun.
         step: The steps that its script has taken.
         failing: The time since which each request to a reducer has been failing, and its error.
         records: The records that the scheduler may not have yet.
         main_gaps: The gaps that this worker has found in the main worker's work.
-        not_bit_identical: See `ReplicaProgress`.
-        news: Fields of `ReplicaProgress` that only the next report carries.
+        not_bit_identical: See `MemberProgress`.
+        news: Fields of `MemberProgress` that only the next report carries.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class Session:
         self._speed: Speed | None = None  # as of the last microbatch
         self._has_stepped = False  # since the last report
         self.state = PlanState()
-        self.latest = ReplicaPlan(0, [], [])
+        self.latest = MemberPlan(0, [], [])
         self.error: ParamserverError | None = None
         self.acts_as_main = False
         self.standing = standing
@@ -223,12 +223,12 @@ class Session:
         """
         self.acts_as_main = self.is_main
 
-    def live(self, plan: ReplicaPlan) -> list[int]:
+    def live(self, plan: MemberPlan) -> list[int]:
         """Return the ranks in ``plan`` that this worker does not know to be evicted."""
         members = set(self.latest.members)
         return [rank for rank, peer in enumerate(plan.members) if peer in members]
 
-    def learn(self, plan: ReplicaPlan) -> None:
+    def learn(self, plan: MemberPlan) -> None:
         """Store ``plan`` as `latest` if it is newer, and notify `changes`.
 
         If a newer plan no longer lists this worker after it has started, the session ends with
@@ -333,7 +333,7 @@ class Session:
     def report_soon(self, **news: Any) -> int:
         """Have a report sent to the scheduler without delay, and return the number of this request.
 
-        The keyword arguments are fields of `ReplicaProgress` to include in that report.
+        The keyword arguments are fields of `MemberProgress` to include in that report.
         """
         self.news |= news
         self._requested += 1
@@ -391,7 +391,7 @@ class Session:
         backoff = Backoff(min(MIN_RETRY_DELAY, interval), interval)
         while True:
             requested = self._requested
-            self._reporter.pending.replica = self._progress()
+            self._reporter.pending.member = self._progress()
             is_complete = not self._has_records()
             if await self._reporter.report_in_background() is None:
                 await backoff.sleep()
@@ -414,7 +414,7 @@ class Session:
         self._speed = self.meter.pop_speed() or self._speed or Speed(warm=False)
         return self.costs.add_to(self._speed)
 
-    def _progress(self) -> ReplicaProgress:
+    def _progress(self) -> MemberProgress:
         now = self.clock()
         news = self.news
         self.news = {}
@@ -424,7 +424,7 @@ class Session:
         members = self.peer.coordinator.members.current
         driver = members.get(self.spec.driver[0]) if self.spec.driver else None
         host = self._reporter.host
-        return ReplicaProgress(
+        return MemberProgress(
             generation=self.generation,
             collective=self.collective,
             step=self.step,

@@ -13,11 +13,11 @@ from paramserver.cluster import RunEntry
 from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import RunEnded, TryAgain
 from paramserver.training.context import PeerContext, wait_for_primaries
-from paramserver.training.replica.interface import StateStore
-from paramserver.training.replica.joining import JoinProtocol
-from paramserver.training.replica.replica import ScriptReplica
-from paramserver.training.replica.session import Session
-from paramserver.training.replica.standing import Standing
+from paramserver.training.member.interface import StateStore
+from paramserver.training.member.joining import JoinProtocol
+from paramserver.training.member.member import ScriptMember
+from paramserver.training.member.session import SchedulerSession
+from paramserver.training.member.standing import Standing
 from paramserver.training.worker.reporter import Reporter
 
 log = logging.getLogger(__name__)
@@ -39,8 +39,8 @@ class ScriptRole:
         self.device = self.kind = ""
         self.standing = Standing()
         self._peer: PeerContext | None = None
-        self._session: Session | None = None
-        self._replica: ScriptReplica | None = None
+        self._session: SchedulerSession | None = None
+        self._member: ScriptMember | None = None
         self._joining = self._leaving = False
         self._changes = Notifier()
 
@@ -80,7 +80,7 @@ class ScriptRole:
         finally:
             await cancel_and_wait(heartbeats)
 
-    async def join(self, store: Callable[[ScriptRunSpec], StateStore]) -> ScriptReplica:
+    async def join(self, store: Callable[[ScriptRunSpec], StateStore]) -> ScriptMember:
         """Wait for the run, join it, and fetch the state or the preview to start from. Call this once.
 
         Until it has either, the worker follows the run from attempt to attempt, and joins again if it
@@ -100,10 +100,12 @@ class ScriptRole:
         self._changes.notify()
         while True:
             spec = await self._next_attempt(peer)
-            session = self._session = Session(peer, spec, me, self.device, self.kind, self.standing)
+            session = self._session = SchedulerSession(
+                peer, spec, me, self.device, self.kind, self.standing
+            )
             try:
-                self._replica = await _start(session, store(spec))
-                return self._replica
+                self._member = await _start(session, store(spec))
+                return self._member
             except TryAgain as error:
                 if self.standing.skipped_setup:  # the run may need this worker as its main worker
                     raise
@@ -135,21 +137,21 @@ class ScriptRole:
         raise RunEnded(f"{peer.me.name} has left run {name}", status="left")
 
     async def leave(self, seconds: float) -> None:
-        """Make the replica leave at its next boundary, and wait for that for at most ``seconds``."""
+        """Make the member leave at its next boundary, and wait for that for at most ``seconds``."""
         self._leaving = True
-        if self._replica is not None:
-            self._replica.leave()
+        if self._member is not None:
+            self._member.leave()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await self._replica.ended()
+                    await self._member.ended()
         elif self._session is not None:
             await self._session.close()
 
 
-async def _start(session: Session, store: StateStore) -> ScriptReplica:
+async def _start(session: SchedulerSession, store: StateStore) -> ScriptMember:
     """Wait until the scheduler gives a worker a state or a preview, and fetch that."""
     joins = JoinProtocol(session, store)
-    replica = ScriptReplica(session, store, joins, await joins.fetch_preview())
-    if replica.start is None and session.spec.table is not None:
-        await replica.rows.initialize()
-    return replica
+    member = ScriptMember(session, store, joins, await joins.fetch_preview())
+    if member.start is None and session.spec.table is not None:
+        await member.rows.initialize()
+    return member
