@@ -127,18 +127,8 @@ class OptimizerRunner:
         safe = self._safe_constants
         check_due = self._has_weight_decay
         for update in updates:
-            size = update.weights.size
-            for array in (update.weights, update.out, update.gradient, *update.state):
-                if (  # inlined: a call to `_check` would slow down small updates
-                    array.size != size
-                    or array.dtype is not _FLOAT32
-                    or not array.flags.c_contiguous
-                ):
-                    self._check(update)
-            has_extras = update.addend is not None or update.old_state
-            if len(update.state) != self._states or update.step < 1 or has_extras:
-                self._check(update)
-            total += size
+            self._check(update)
+            total += update.weights.size
             safe = (
                 safe
                 and update.bounded

@@ -193,11 +193,6 @@ class Job:
     def __repr__(self) -> str:
         return f"<Job of {self.cost:.0f} us, {len(self._ops) - self._done} operations left>"
 
-    def rewind(self) -> None:
-        """Make the next `run` repeat all operations."""
-        self._done = 0
-        self.bounded = True
-
     def run(self, runners: Runners) -> None:
         """Run the remaining operations.
 

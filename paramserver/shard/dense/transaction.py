@@ -25,13 +25,12 @@ from paramserver.config import clip_factor, global_norm
 from paramserver.errors import OutOfMemory, ParamserverError
 from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.dense.update_ops import Change, clipping_ops, update_ops
-from paramserver.shard.jobs import Job, Op, Updates
+from paramserver.shard.jobs import Job, Op
 from paramserver.shard.memory import ArrayPool
 from paramserver.shard.slice import Slice
 from paramserver.shard.table import ShardTable, require_writable
-from paramserver_kernels.engine.magnitude import BOUND, euclidean_norm
+from paramserver_kernels.engine.magnitude import euclidean_norm
 from paramserver_kernels.errors import HostOutOfMemory, NotFinite
-from paramserver_kernels.optimizer import Update
 
 
 def is_alone_at(table: ShardTable, worker: PeerId, step: int) -> bool:
@@ -100,7 +99,6 @@ class StepTransaction:
         self._new_state = tuple(self._pool.empty(size) for _ in slices[0].state)
         self._is_intact = True
         self._clips = table.spec.optimizer.clips
-        self._reusable: tuple[Job, Update] | None = None
         if previous is not None and previous._table is table and previous.step == self.step:
             self._copy: Slice = previous._copy
         else:
@@ -158,13 +156,10 @@ class StepTransaction:
         self._is_intact = False  # an update in place cannot be undone
         try:
             clip = self._clip(gradient, divisor) if self._clips else 1.0
-            if self._reusable is not None:
-                job = self._reuse_job(gradient, 1 / divisor * clip, norm, learning_rate)
-            else:
-                change = Change(copy, gradient, 1 / divisor, norm, copy.weights.array, clip=clip)
-                change.learning_rate = learning_rate
-                change.state_scale = 1 / max(examples, 1)
-                job = self._plan_job(change)
+            change = Change(copy, gradient, 1 / divisor, norm, copy.weights.array, clip=clip)
+            change.learning_rate = learning_rate
+            change.state_scale = 1 / max(examples, 1)
+            job = self._plan_job(change)
             self._run_job(job)
         except (NotFinite, HostOutOfMemory, OutOfMemory):
             return False
@@ -175,39 +170,13 @@ class StepTransaction:
         return copy.n not in table.awaited_updates
 
     def _plan_job(self, change: Change) -> Job:
-        """Return the job of a step, and keep it if later steps differ only in gradient and scalars.
-
-        Planning each step anew would take a twentieth of a small model's time.
-        """
+        """Return the job of a step. The first step writes the optimizer state to new arrays."""
         copy = self._copy
-        optimizer = self._table.spec.optimizer
         change.new_state = self._new_state
         self._new_state = ()
         ops = update_ops(self._table, [change])
         copy.state = change.new_state or copy.state
-        job = Job(ops)
-        if not (
-            change.new_state or self._table.spec.state or optimizer.phases or optimizer.reset_every
-        ):
-            match ops:
-                case [Updates(updates=[update], zeroed=[])]:
-                    self._reusable = job, update
-        return job
-
-    def _reuse_job(
-        self, gradient: Floats, scale: float, norm: float, learning_rate: float | None
-    ) -> Job:
-        """Return the job that `_plan_job` has kept, with the arguments of the next step."""
-        assert self._reusable is not None
-        job, update = self._reusable
-        copy = self._copy
-        scheduled = self._table.spec.optimizer.hyperparameters_at(copy.n, learning_rate)
-        update.rate, update.momentum, update.step = scheduled
-        update.gradient = gradient
-        update.scale = scale
-        update.bounded = copy.bounded and norm < BOUND
-        job.rewind()
-        return job
+        return Job(ops)
 
     def _clip(self, gradient: Floats, divisor: float) -> float:
         """Clip a gradient by value, and return the factor that clips it by norm.
