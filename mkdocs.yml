@@ -110,6 +110,11 @@ nav:
       - reference/events.md
       - reference/metrics.md
       - reference/glossary.md
+  - Development:
+      - development/testing.md
+      - development/simulation.md
+      - development/kernels.md
+      - development/releases.md
 
 validation:
   omitted_files: warn

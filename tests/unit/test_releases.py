@@ -63,7 +63,9 @@ def test_nothing_listed_has_changed_incompatibly(name: str) -> None:
     current = LISTS[name]()
     for release in RELEASES:
         problems = list(violations(from_text((DIRECTORY / release / name).read_text()), current))
-        assert not problems, "\n".join([f"since {release} (see CONTRIBUTING.md):", *problems])
+        assert not problems, "\n".join(
+            [f"since {release} (see docs/development/releases.md):", *problems]
+        )
 
 
 @pytest.mark.parametrize(
