@@ -30,7 +30,7 @@ _ALLOCATION_FAILURE = re.compile(
 
 
 class Shortage(NamedTuple):
-    """The ``message`` about a lack of memory, and the ``limit`` with which to try again, if any."""
+    """An out-of-memory error's ``message``, and the size ``limit`` for a retry, if there is one."""
 
     message: str
     limit: SizeLimit | None = None

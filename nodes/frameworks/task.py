@@ -29,8 +29,9 @@ def export_script_model(checkpoint: Checkpoint, path: Path) -> None:
         NotReady: The checkpoint cannot be read, or the file cannot be written.
     """
     with tempfile.TemporaryDirectory(prefix=".checkpoint-", dir=path.parent) as folder:
+        state = Path(folder, STATE_FILE)
         try:
-            checkpoint.fetch(STATE_FILE, state := Path(folder, STATE_FILE))
+            checkpoint.fetch(STATE_FILE, state)
         except BadCheckpoint as error:
             raise checkpoint.with_advice(error) from None
         if checkpoint.spec.table is not None:

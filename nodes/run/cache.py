@@ -259,7 +259,8 @@ class Reservation:
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
-        self._added = self._room = 0
+        self._added = 0
+        self._room = 0
         self._fits = True
 
     def add(self, size: int) -> bool:

@@ -32,7 +32,8 @@ class ProgressDisplay:
         self._total = total
         self._unit = unit
         self._done = 0
-        self._started = self._written_at = time.monotonic()
+        self._started = time.monotonic()
+        self._written_at = self._started
         self._due = self._started + DELAY
 
     def __enter__(self) -> Self:

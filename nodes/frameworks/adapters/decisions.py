@@ -20,7 +20,7 @@ from nodes.frameworks.state import Attributes, Framework
 from nodes.frameworks.torch.state.conversion import TORCH
 
 NEGLIGIBLE_SECONDS = 0.005
-"""Attributes that take less CPU time are compared at every decision, and others within a `Budget`."""
+"""The CPU time up to which a comparison of the attributes is not charged to the `Budget`."""
 
 
 class HookAttributes(Attributes):

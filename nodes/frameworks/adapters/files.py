@@ -113,10 +113,12 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
     Raises:
         NotReady: Another worker has become the main one, while this one was frozen.
     """
-    (target := Path(directory)).mkdir(parents=True, exist_ok=True)
+    target = Path(directory)
+    target.mkdir(parents=True, exist_ok=True)
     for left in target.glob(_PREFIX + 16 * "[0-9a-f]"):
         shutil.rmtree(left, ignore_errors=True)
-    (work := target / f"{_PREFIX}{os.urandom(8).hex()}").mkdir()
+    work = target / f"{_PREFIX}{os.urandom(8).hex()}"
+    work.mkdir()
     try:
         new = work / "new"
         old = work / "old"
@@ -129,7 +131,8 @@ def staged(directory: str | os.PathLike[str], *, updated: Iterable[str] = ()) ->
         if not old.exists():  # the block may have created `new` again, without its first files
             raise NotReady(f"another worker has taken over the writing of {target}")
         for entry in sorted(new.iterdir()):
-            if (path := target / entry.name).is_dir():
+            path = target / entry.name
+            if path.is_dir():
                 path.rename(old / entry.name)
             entry.replace(path)
     finally:

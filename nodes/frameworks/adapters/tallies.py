@@ -82,7 +82,11 @@ class Tallies:
 
 
 def _walk(parent: dict[Any, Any], path: Key) -> Iterator[tuple[Key, dict[Any, Any], Any, Any]]:
-    """Yield the key, parent and value of all that may be a tally, and a mark that changes with it."""
+    """Yield the lists, numbers and metrics in ``parent``, and in the dicts nested in it.
+
+    Each item has the value's key, the dict that holds it, the value, and a summary for detecting
+    changes, such as a list's length.
+    """
     for name, value in parent.items():
         if name == CHILD_TABLE:  # whose metrics the adapter combines
             continue

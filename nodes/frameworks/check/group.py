@@ -34,7 +34,10 @@ POLL_INTERVAL = 0.05
 PAUSE = 1.5
 """The seconds of a pause. It changes even a duration that is printed in whole seconds."""
 MAX_LOOPS_PER_EPOCH = 16
-"""Bounds the steps of a script whose outer loop is a plain one, which cannot be cut."""
+"""A check ends a script after this many times the number of steps that it has asked for.
+
+The limit is needed if the outer loop does not use ``run.epochs``, and so cannot be shortened.
+"""
 
 
 def create_group(worker: WorkerPeer) -> ClusterGroup:
@@ -65,7 +68,8 @@ class RehearsalGroup(ClusterGroup):
         self._journal = journal
         self._instructions = journal.instructions()
         self._state: ScriptState | None = None
-        self._epoch = self._phase = 0
+        self._epoch = 0
+        self._phase = 0
         self._has_stepped = False  # since the last boundary
         self._is_new = False  # True if this process has started after the fault
         self._fault_is_pending = False
@@ -101,7 +105,7 @@ class RehearsalGroup(ClusterGroup):
         return ()
 
     def configure_framework(self) -> None:
-        """Ask for determinism. A script may undo that, so each loop asks again."""
+        """Turn on deterministic algorithms. Each loop repeats this, as a script may turn them off."""
         determinism.configure_torch(is_strict=self._instructions.is_strict)
 
     def begin_phase(self, state: ScriptState) -> None:

@@ -222,7 +222,10 @@ def _unfinished(
 
 
 def _out_of_memory(scenario: Scenario, run: Observation) -> ScenarioResult:
-    """Judge a run only up to its lack of memory, which is no defect, and may cause further errors."""
+    """Return the result of a scenario that has run out of memory, which leaves it undecided.
+
+    Later incidents are ignored, because the lack of memory may have caused them.
+    """
     first = run.select("out_of_memory")[0]
     earlier = Observation(run.records[: run.records.index(first)])
     remedy = "give the script a smaller model or batch for the check"

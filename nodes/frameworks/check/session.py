@@ -118,7 +118,10 @@ class CheckSession:
                 yield scenarios.judge(scenario, disturbed, comparison, healthy)
 
     def _observe_baseline(self) -> Observation:
-        """Run the script alone, with the strictest request for determinism that it can meet."""
+        """Run the script on one worker with deterministic algorithms, and return what it produced.
+
+        If an operator has no deterministic form, the script runs again with that operator allowed.
+        """
         run = self._observe(scenarios.ALONE, 0)
         if run.error is None or not determinism.is_refusal("".join(self._log(scenarios.ALONE))):
             return run
@@ -127,7 +130,7 @@ class CheckSession:
         return self._observe(scenarios.ALONE, 0)
 
     def _observe_two_workers(self) -> Observation:
-        """Run the script on two workers, which get a GPU each only if those round alike."""
+        """Run the script on two workers. If their GPUs differ in kind, repeat that on one GPU."""
         run = self._observe(scenarios.TWO_WORKERS, 0)
         variable, gpus = find_gpus()
         if gpus is None or len(gpus) < 2 or len(run.devices) < 2:
@@ -143,7 +146,10 @@ class CheckSession:
         return (self._folder(scenario) / "driver.log").read_text(errors="replace").splitlines()
 
     def _has_finished(self, scenario: Scenario, run: Observation) -> bool:
-        """Return False if an undisturbed run has lacked memory, and raise any other error of it."""
+        """Return True if an undisturbed run has finished, or False if it has run out of memory.
+
+        Any other failure is raised as an error, because the script then fails even without a fault.
+        """
         if run.error is None or run.select("out_of_memory"):
             return run.error is None
         advice = ""
@@ -244,7 +250,8 @@ class CheckSession:
         Raises:
             TimeoutError: The workers have recorded nothing for too long.
         """
-        started = noticed_at = time.monotonic()
+        started = time.monotonic()
+        noticed_at = started
         title = f"[{SCENARIOS.index(scenario) + 1}/{len(SCENARIOS)}] {scenario.name}"
         timeout = self._instructions.timeout
         while driver.poll() is None and not journal.read("out_of_memory"):

@@ -38,7 +38,11 @@ Predict = Callable[[int, int], Sequence[Part]]
 
 
 class _Mark(NamedTuple):
-    """The encoded state before a batch. ``position`` is the data's ``state_dict``, if it is usable."""
+    """A saved point in a pass over the data, from which a replay can start.
+
+    It lies after ``drawn`` batches. ``private`` is the encoded state of the data's own generators and
+    samplers, and ``position`` is the data's encoded ``state_dict``, if that is usable.
+    """
 
     drawn: int
     private: bytes = b""
@@ -252,7 +256,7 @@ def _is_indices(value: Any) -> bool:
 
 
 _iterators: deque[BatchSource] = deque(maxlen=2)
-"""The sources of the last iterators. A later pass over one of them continues to count its batches."""
+"""The sources of the most recent iterators, so that a later loop over one keeps its batch count."""
 
 
 def open_source(

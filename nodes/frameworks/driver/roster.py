@@ -85,7 +85,7 @@ class ScriptWorker:
 
 
 class _Rejection(NamedTuple):
-    """The ``end`` of a ``worker`` that was not admitted, and the run's ``step`` at that time."""
+    """A worker that was not admitted, how its script ended, and the run's step at that time."""
 
     worker: ScriptWorker
     end: ScriptEnd
@@ -149,7 +149,8 @@ class Roster:
         Raises:
             NotReady: There are too many workers.
         """
-        if (worker := self._find(report, now)) is None:
+        worker = self._find(report, now)
+        if worker is None:
             replaced = ScriptEnd(TryAgain.exit_code, f"another {report.name} has started")
             return ScriptDirective(end=replaced)
         if not worker.gone:
@@ -161,25 +162,36 @@ class Roster:
             self._record_lines(worker, promoted=promoted)
             if description is not None and worker.accepted_at is None:
                 self._record_description(worker, description, now)
-            if report.end is not None and report.end.is_out_of_memory:
-                self._record_shortage(worker, report.end, now)
-            elif report.end is not None and report.rejection is not None:
-                self._record_rejection(worker, report.end, now)
-            elif report.end is not None and worker.dismissal is None:
-                worker.dismissal = report.end
-                worker.final = not report.end.exit_code
-                if report.end.exit_code:
-                    self._record_failure(worker, report.end, now)
+            if report.end is not None:
+                self._record_end(worker, report.end, now)
         end = worker.dismissal or self._dismissal
-        worker.gone = worker.gone or report.last or end is not None
-        grants_main = self._answer_claim(worker, now) if report.claims_main and not end else None
+        if report.last or end is not None:
+            worker.gone = True
+        grants_main = None
+        if report.claims_main and end is None:
+            grants_main = self._answer_claim(worker, now)
         limits = list(self._size_limits.values())
         return ScriptDirective(
             worker.accepted_at is not None, end, grants_main, limits, self._is_done
         )
 
+    def _record_end(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
+        """Handle a worker's report that its script has ended, successfully or not."""
+        if end.is_out_of_memory:
+            self._record_shortage(worker, end, now)
+        elif worker.report.rejection is not None:
+            self._record_rejection(worker, end, now)
+        elif worker.dismissal is None:
+            worker.dismissal = end
+            worker.final = not end.exit_code
+            if end.exit_code:
+                self._record_failure(worker, end, now)
+
     def _answer_claim(self, worker: ScriptWorker, now: float) -> bool | None:
-        """Say whether a worker is to run the main worker's set-up; None while another is running it."""
+        """Answer a worker that asks, before it joins, whether it will be the main worker.
+
+        None means that it must ask again, for example because another worker is still in its set-up.
+        """
         for other in self.live(now, CLAIM_TIMEOUT):
             is_setting_up = other.has_claim and other.report.step == SETUP
             if other is not worker and other.is_in_run and (other.report.main or is_setting_up):
@@ -210,7 +222,9 @@ class Roster:
         earlier: list[int] = []
         if old is not None:
             old.gone = True
-            earlier = [*old.predecessors, old.report.incarnation, *filter(None, [old.joined_as])]
+            earlier = [*old.predecessors, old.report.incarnation]
+            if old.joined_as:
+                earlier.append(old.joined_as)
         elif len(self.workers) >= MAX_WORKERS:
             recent = {name: one for name, one in self.workers.items() if now - one.seen_at < RECENT}
             self.workers = {
@@ -218,7 +232,8 @@ class Roster:
             }
             if len(self.workers) >= MAX_WORKERS:
                 raise NotReady(f"run {self._run} already has {MAX_WORKERS} workers")
-        worker = self.workers[report.name] = ScriptWorker(replace(report, shows_output=False), now)
+        worker = ScriptWorker(replace(report, shows_output=False), now)
+        self.workers[report.name] = worker
         worker.predecessors = [n for n in earlier if n != report.incarnation][-MAX_PREDECESSORS:]
         return worker
 
@@ -264,7 +279,9 @@ class Roster:
     def _record_description(self, worker: ScriptWorker, new: Description, now: float) -> None:
         if self.description is None and worker.report.name not in self._launched:
             return  # the worker sends its description again with its next report
-        known = self.description = self.description or new
+        if self.description is None:
+            self.description = new
+        known = self.description
         differences = new.identity.differences(known.identity)
         for key in ("framework", "parameters", "microbatches", "rows"):
             own = getattr(new, key)
@@ -282,7 +299,8 @@ class Roster:
                 self._name_in_result(worker.report.name, error)
             return
         for package, version in new.identity.versions.items():
-            if version != (expected := known.identity.versions.get(package, version)):
+            expected = known.identity.versions.get(package, version)
+            if version != expected:
                 self._say_once(
                     f"warning: {worker.report.name} has {package} {version}, and the run has "
                     f"{expected}: install the same version if their results must be identical"
@@ -304,7 +322,9 @@ class Roster:
             self.turned_away[name] = reason
 
     def _record_shortage(self, worker: ScriptWorker, end: ScriptEnd, now: float) -> None:
-        """Keep the limit of a worker that has run out of memory. Without one, it must leave.
+        """Handle a worker that has run out of memory.
+
+        If it reports a smaller microbatch size, it restarts with that limit. Otherwise it must leave.
 
         A worker that has trained for long starts again all the same, because a new process cures a leak
         or fragmented memory. It leaves if that process gets no further than the last one.
@@ -459,9 +479,8 @@ class Roster:
             return None
         if worker is None:
             return "crashed"
-        # its replacement may die before it reports
         worked = worker.worked
-        worker.worked = False
+        worker.worked = False  # its replacement may die before it reports
         return "healthy" if worked else "crashed"
 
     def live(self, now: float, within: float = RECENT) -> list[ScriptWorker]:
@@ -479,7 +498,8 @@ class Roster:
 
     def dismiss(self, end: ScriptEnd) -> None:
         """Make the driver answer all further reports of workers with an instruction to exit."""
-        self._dismissal = self._dismissal or end
+        if self._dismissal is None:
+            self._dismissal = end
         self._announce_rejections(math.inf)
         if self.error is None:
             self.turned_away |= self._kept_out

@@ -27,8 +27,9 @@ from paramserver.rpc import Request, Response, collect_handlers, handles
 
 CHECK_INTERVAL = 0.1
 FIRST_NOTICE_AFTER = 10.0
+"""Seconds until the first notice that a script has not called ``prepare``."""
 NOTICE_INTERVAL = 30.0
-"""Seconds until the first notice that a script has not called ``prepare``, and between such notices."""
+"""Seconds between later notices that a script has not called ``prepare``."""
 EXIT_TIMEOUT = 30.0
 """The seconds for which the driver waits for the workers to exit after their scripts have ended.
 

@@ -114,7 +114,8 @@ class ScriptSession(Session[ScriptPlan]):
                 raise UserError(
                     "--listen needs --secret-file: cluster.tls is for standing clusters"
                 )
-            config = self._config = config.model_copy(update={"cluster": cluster})
+            config = config.model_copy(update={"cluster": cluster})
+            self._config = config
         join = to_options({"--join": self._join}) if self._joined else None
         self._project = self._take_project()
         plan = partial(self._plan_peers, join=join)
@@ -170,7 +171,8 @@ class ScriptSession(Session[ScriptPlan]):
     def _describe(self, config: ScriptConfig, script: Sequence[str]) -> None:
         self._config = config
         self._script = script
-        if (saved := self._checkpoint) is not None and STATE_FILE not in saved.manifest.opaque:
+        saved = self._checkpoint
+        if saved is not None and STATE_FILE not in saved.manifest.opaque:
             raise BadCheckpoint(f"checkpoint {saved.directory} has no {STATE_FILE}")
         self._hash_seed = hash_seed(saved)
         self.result.settings = {
@@ -186,7 +188,7 @@ class ScriptSession(Session[ScriptPlan]):
         self._track(config.tracking, parameters)
 
     def _take_project(self) -> DriverProject | None:
-        """Take the project's snapshot, unless only the pods' image has the script."""
+        """Take the project's snapshot, or return None if the script is only in a Kubernetes image."""
         config = self._config
         if config.launch.on == "kubernetes" and ScriptCommand.parse(self._script).find() is None:
             return None
@@ -398,7 +400,8 @@ class ScriptSession(Session[ScriptPlan]):
                 try:
                     service.check()
                 except ParamserverError as error:
-                    failures[:] = failures or [error]
+                    if not failures:
+                        failures.append(error)
                     if self._driver is not None and self._driver.may_have_trained:
                         self._driver.stop("the script has failed")
                     elif self._task is not None:

@@ -133,7 +133,7 @@ class StateService:
 
     @property
     def _wait(self) -> float:
-        """The seconds for which a request may be held."""
+        """The longest time for which a long poll waits before it replies, in seconds."""
         assert self._driver is not None
         return LONG_POLL_FRACTION * self._driver.spec.timeout
 
@@ -151,7 +151,10 @@ class StateService:
             task.exception()
 
     async def _is_pending(self, task: asyncio.Task[Any]) -> bool:
-        """Wait for ``task`` for as long as a request may be held, and raise its error if it has one."""
+        """Wait for ``task`` during one long poll, and return True if it is still running.
+
+        If the task has failed, its error is raised.
+        """
         await asyncio.wait({task}, timeout=self._wait)
         if task.done():
             task.result()
@@ -193,7 +196,11 @@ class StateService:
         return Response(StateStatus(is_wanted=self._states[info.name].is_wanted))
 
     def _open(self, info: StateInfo) -> StateFile:
-        """Return the source's own file if that is in this folder, or else an empty copy."""
+        """Return the driver's file for a state.
+
+        If the worker has saved the state in the driver's folder, that file is used. Otherwise the
+        result is an empty file, into which the state can be uploaded.
+        """
         path = self.folder / info.name
         with storing_state(self.folder.parent):
             if path.exists() and path.stat().st_size == info.size:
@@ -201,7 +208,7 @@ class StateService:
             return StateFile(self.folder / f"copy-{info.name}", info.size, is_complete=False)
 
     def _drop_uploads_before(self, step: int) -> None:
-        """Delete the uploads of older checkpoints, which a source finishes unless it is lost."""
+        """Delete the uploads of checkpoints before ``step``, which a lost worker has left behind."""
         for name, state in list(self._states.items()):
             if state.holders and state.key is None and state.info.step < step:
                 self._drop(name)

@@ -39,7 +39,7 @@ from paramserver.operating_system import allowed_cores, apple_chip
 MATMUL_TYPES = {"gpu": "tfloat32", "tpu": "bfloat16"}
 """The type in which each platform multiplies float32 matrices by default."""
 MAX_PERTURBED_ELEMENTS = 1 << 25
-"""A perturbed probe copies at most so many parameters."""
+"""The maximum number of parameter elements that a perturbed probe copies and changes."""
 
 
 class JaxBackend(FrameworkBackend):
@@ -115,7 +115,7 @@ class JaxBackend(FrameworkBackend):
 
     @contextlib.contextmanager
     def probing(self, probe: Microbatch) -> Iterator[None]:
-        """Note what may disturb a probe, and let the block compute it."""
+        """Set up the precision and the perturbation that ``probe`` asks for, within a block."""
         probe.has_batch_statistics = self.description.uses_batch_statistics
         with contextlib.ExitStack() as stack:
             if probe.is_precise:
@@ -179,7 +179,8 @@ class JaxBackend(FrameworkBackend):
         if not trained:
             raise UserError("DiLoCo needs the parameters in run.state.params, or in an NNX module")
         for name, leaf in named_leaves(self._tree).items():
-            if not JAX.is_tensor(value := value_of(leaf)) or is_kind(leaf, "OptState", "RngState"):
+            value = value_of(leaf)
+            if not JAX.is_tensor(value) or is_kind(leaf, "OptState", "RngState"):
                 continue
             if is_kind(leaf, "Param") or re.match(r"run\.state\.(\w+\.)?params\b", name):
                 tensors[name] = value, "trained" if id(value) in trained else "averaged"
@@ -199,11 +200,13 @@ class JaxBackend(FrameworkBackend):
 
     def _swap(self, name: str, new: Any) -> Callable[[], None]:
         """Replace an array, and return a function that undoes that."""
-        if is_variable(leaf := named_leaves(self._tree)[name]):
+        leaf = named_leaves(self._tree)[name]
+        if is_variable(leaf):
             undo = partial(leaf.set_raw_value, value_of(leaf))
             leaf.set_raw_value(new)
             return undo
-        old = self._state[key := name.split(".")[2]]
+        key = name.split(".")[2]
+        old = self._state[key]
         leaves = named_leaves({"run.state": {key: old}}) | {name: new}
         self._state[key] = jax.tree.unflatten(jax.tree.structure(old, is_variable), leaves.values())
         return partial(self._state.__setitem__, key, old)

@@ -17,8 +17,9 @@ from nodes.frameworks.state import Framework, TensorLayout, Variables
 from nodes.frameworks.state.framework import LOCAL, Bytes, Role
 
 _ARRAY = "jax"
+"""The `TensorLayout.device` of an ordinary array. A random key has its algorithm's name instead."""
 _WEAK = "jax, weakly typed"
-"""The `TensorLayout.device` of an array. That of a random key is the name of its algorithm."""
+"""The `TensorLayout.device` of a weakly typed array, which takes the type of the other operand."""
 
 
 def is_variable(value: Any) -> bool:

@@ -29,7 +29,10 @@ from nodes.frameworks.state import encode
 from paramserver.errors import UserError
 
 UNIFORM = 0.4
-"""What a key without noise draws from [0, 1). Dropout keeps all units, and normal noise is not 0."""
+"""The constant that replaces uniform random numbers in a probe without noise.
+
+With this value, dropout keeps all units, and normal noise is not 0.
+"""
 
 
 def _constant_bits(key: Any, width: int, shape: Sequence[int]) -> Any:
@@ -121,7 +124,8 @@ class Changes:
         arrays = {}
         changed = dict.fromkeys(sorted(leaves.keys() ^ self._leaves.keys()))
         for name, old in self.before.items():
-            if (new := value_of(leaves.get(name))) is old or is_kind(leaves.get(name), *ignored):
+            new = value_of(leaves.get(name))
+            if new is old or is_kind(leaves.get(name), *ignored):
                 continue
             if isinstance(old, jax.Array) and old.is_deleted():
                 raise UserError(f"{name} was donated, but the step's next microbatch needs it")

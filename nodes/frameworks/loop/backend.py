@@ -16,7 +16,11 @@ from nodes.frameworks.memory import host_memory_use
 from nodes.frameworks.state import Framework, Generators, is_generator
 
 TensorRole = Literal["trained", "averaged", "buffer"]
-"""Only a trained parameter gets the outer optimizer. A buffer is never compressed."""
+"""How DiLoCo merges a tensor at the end of a round.
+
+A "trained" tensor is updated by the outer optimizer. The other two kinds take the workers' mean, and
+a "buffer" is never compressed.
+"""
 ModelTensors = dict[str, tuple[Any, TensorRole]]
 
 

@@ -29,7 +29,8 @@ def fetch_together(group: Group, exchange: Callable[[bool], Mapping[str, bool]])
     """
     has_files = group.fetch_files(FETCH_INTERVAL)
     while not all(exchange(has_files).values()):
-        has_files = has_files or group.fetch_files(FETCH_INTERVAL)
+        if not has_files:
+            has_files = group.fetch_files(FETCH_INTERVAL)
 
 
 class MainWorker:
@@ -63,7 +64,8 @@ class MainWorker:
         self.private: set[str] = set()
         self.depends_on: str | None = None
         self.flush_logs: Callable[[], Callable[[], None] | None] = lambda: None
-        self._has_skipped = self._has_skipped_setup = False
+        self._has_skipped = False
+        self._has_skipped_setup = False
         self._was_read = False  # since the current step began
         self._has_met = False  # in the current step
         self._budget = Budget()
@@ -111,9 +113,10 @@ class MainWorker:
             self._group.request_meetings()
 
     def note_hidden_code(self) -> None:
-        """Note that the code up to here may have had a part that only the main worker runs.
+        """Report that the main worker may just have run code that this worker has skipped.
 
-        A script with such a set-up need not read ``is_main`` again: it may test ``if writer:``.
+        That applies if this worker has read ``is_main`` as false in its set-up. The script need not
+        read it again to branch on it: it may test ``if writer:``, for example.
         """
         if self._has_skipped_setup and not self.in_setup:
             self._workers.group.note_main_code(has_variables=self._state.may_have_variables)
@@ -124,7 +127,7 @@ class MainWorker:
             self._workers.group.note_main_code()
 
     def note_meeting(self) -> None:
-        """Note that an adapter has made a collective which stands in for this step's `meet`."""
+        """Skip this step's `meet`, because an adapter has already synchronized the workers."""
         self._has_met = True
         self._workers.group.note_variables_shared()
 
@@ -161,7 +164,7 @@ class MainWorker:
             self._large_budget.spend("large variables", time.monotonic() - started)
 
     def switch(self) -> None:
-        """Call `Group.switch`, once nothing exists only in the main worker's memory."""
+        """Flush the main worker's logs and share its variables, and then call `Group.switch`."""
         flush_logs = self.flush_logs()
         if flush_logs is not None and self.is_main:
             flush_logs()
@@ -174,7 +177,7 @@ class MainWorker:
         self._group.switch()
 
     def _warn_of_variables(self) -> None:
-        """Name what a successor may lack, such as a best loss that guards the best model's file."""
+        """Warn of changed variables that are not registered, and that a new main worker would lack."""
         current = suspects.fingerprints(self._state)
         names = suspects.differing(self._initial_suspects or {}, current)
         if names:
@@ -199,7 +202,8 @@ class MainWorker:
         """
         workers = self._workers
         data = workers.send(label, produce() if self.is_main else None)
-        data = workers.from_oldest(label, produce) if data is None else data
+        if data is None:
+            data = workers.from_oldest(label, produce)
         assert data is not None
         return data
 
@@ -234,7 +238,8 @@ class MainWorker:
         decision = self.decide(label, lambda: encode((phase.save(), own), state.framework))
         saved, checksums = decode(decision, state.framework)
         differing = [name for name in checksums if own.get(name) != checksums[name]]
-        if names := set().union(*self._workers.exchange(label, differing).values()):
+        names = set().union(*self._workers.exchange(label, differing).values())
+        if names:
             state.load_values(self.decide(label, lambda: state.pack_leaves(names)))
         return PhaseState.load(saved)
 

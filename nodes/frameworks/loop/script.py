@@ -57,7 +57,10 @@ from paramserver.errors import UserError
 log = logging.getLogger(__name__)
 
 MAX_ENDED_LOOPS = 16
-"""The number of ended loops whose marks are kept, beside the first, which has set the variables."""
+"""The number of most recently ended loops whose marks are kept.
+
+The first loop's mark is always kept too, because that loop has set the script's variables.
+"""
 EPOCH_MARK_BYTES = 32 << 20
 """The most bytes of objects and variables in the mark at the start of an epoch."""
 MARK_BYTES = 1 << 20
@@ -118,7 +121,8 @@ class Script:
         self.generators = Generators(framework)
         self.state = ScriptState(framework)
         self.progress = Counters()
-        self._group: Group = (group := current_group()) or LocalGroup()
+        group = current_group()
+        self._group: Group = group or LocalGroup()
         self._is_saved = group is not None
         self._needs_checkpoint = False
         self.workers = WorkerExchange(self._group, framework)
@@ -181,9 +185,14 @@ class Script:
             self._enter_setup((self.loops[0].children,))
 
     def _enter_setup(self, phase: Position) -> None:
-        """Let a successor that catches up run the set-up of the latest phase as the main worker."""
+        """Begin the set-up of ``phase``.
+
+        If it is the run's latest phase, a new main worker that is catching up sees ``is_main`` as
+        true again, so that it opens its logs, for example.
+        """
         self.main.in_setup = True
-        self.main.is_repeating &= phase != max(self.progress.phases)
+        if phase == max(self.progress.phases):
+            self.main.is_repeating = False
 
     def prepare(self, objects: Sequence[object], description: Description, seed: int) -> PhaseState:
         """Register the objects of a call of ``prepare``. The first call also joins the run.
@@ -196,23 +205,17 @@ class Script:
         if self.rehearsal is not None:
             self.rehearsal.begin_phase(self.state)
         del self.loops[1:]
-        if is_first := self._position is None:
-            self._position = ()
-            self.kind = description.kind
-            fixed = description.microbatches or (self.settings and self.settings.train.microbatches)
-            self.drift.promises_identity = bool(fixed) and not self.takes_local_steps
-            self._group.at_exit(self._save)
-            if (path := self._group.join(description)) is not None:
-                self.workers.group = LocalGroup()
-                self.aim_at(path)
-                self.memory.saved = [SizeLimit(*one) for one in self.saved["size_limits"]]
-                if not self.saved["in_loop"]:  # such a preview leads nowhere
-                    self.await_state()
-        position = self._phase_position = self._next_position()
+        is_first = not self.has_joined
+        if is_first:
+            self._join(description)
+        position = self._next_position()
+        self._phase_position = position
         phases = self.progress.phases
         if not self.is_catching_up:
             phase = PhaseState(seed, self.generators.new_seeds())
-            phases[position] = phase if is_first or self.is_local else self.main.begin_phase(phase)
+            if not is_first and not self.is_local:
+                phase = self.main.begin_phase(phase)
+            phases[position] = phase
         elif position in phases:
             phases[position].marked_step = 0
         else:
@@ -221,6 +224,24 @@ class Script:
         if is_first:
             self.boundary(position, "prepare")
         return phases[position]
+
+    def _join(self, description: Description) -> None:
+        """Join the run, and begin to catch up if it has a state from which to continue."""
+        self._position = ()
+        self.kind = description.kind
+        microbatches = description.microbatches
+        if not microbatches and self.settings is not None:
+            microbatches = self.settings.train.microbatches
+        self.drift.promises_identity = bool(microbatches) and not self.takes_local_steps
+        self._group.at_exit(self._save)
+        path = self._group.join(description)
+        if path is None:
+            return
+        self.workers.group = LocalGroup()
+        self.aim_at(path)
+        self.memory.saved = [SizeLimit(*one) for one in self.saved["size_limits"]]
+        if not self.saved["in_loop"]:  # such a preview leads nowhere
+            self.await_state()
 
     def check_restorable(self, *, has_stepped: bool) -> None:
         """See `ScriptState.check_restorable`. A script whose state is never saved is not checked."""
@@ -285,7 +306,10 @@ class Script:
         self.main.is_repeating = loop.index == END
 
     def require_reachable(self, position: Position, loop: Loop | None) -> None:
-        """Restart the script if ``position`` lies beyond an open epoch around ``loop``."""
+        """Restart the script if ``position`` is outside an epoch that it has already entered.
+
+        A newcomer cannot skip the rest of such an epoch. ``loop`` is exempt, as it has yet to begin.
+        """
         for epochs in self.loops[1:]:
             if epochs is not loop and position[: len(epochs.iteration)] != epochs.iteration:
                 self.start_again("has not caught up before the end of the epoch", loop)
@@ -301,7 +325,7 @@ class Script:
         self._group.start_again(f"{reason}, so it {plan}", waits_for_epoch=waits)
 
     def await_state(self) -> None:
-        """If this worker has only a preview, make the members stand still until it arrives."""
+        """If this worker has only a preview, fetch the full state. The members then wait for it."""
         while self.joining is not None:
             readiness: Readiness = "epoch_start" if self.joining.must_wait_for_epoch else "step"
             path = self.joining.await_state(readiness, self.joining.cursor)
@@ -389,7 +413,8 @@ class Script:
         del self.loops[self.loops.index(loop) + 1 :]
         self._forget((*loop.position, loop.index))
         loop.index += 1
-        loop.children = loop.broadcasts = 0
+        loop.children = 0
+        loop.broadcasts = 0
         if loop.source is not None:
             self.group.report_cursor(Cursor([*loop.iteration], loop.source.drawn))
 
@@ -463,7 +488,8 @@ class Script:
 
         If ``with_files`` is set, a broadcast outside a step also does what `share_files` does.
         """
-        with_files &= self.loops[-1].source is None
+        if self.loops[-1].source is not None:  # a broadcast within a step shares no files
+            with_files = False
         position = self._next_broadcast()
         marks = self.progress.marks
         if self.loops[-1].source is None:  # a `break` may follow, and skip the end of the epoch
@@ -538,7 +564,7 @@ class Script:
         return self.drift.check(self.kind, self.progress.steps, always=always)
 
     def agree_on(self, name: str, values: Sequence[Any]) -> bool:
-        """Return True if the first of the unequal ``values`` of a buffer may stand for all of them."""
+        """Return True if the microbatches' ``values`` of a buffer are close enough to use the first."""
         if not agree(name, values, self.framework):
             return self.drift.tolerates(name, f"the microbatches give {name} different values")
         if not self.has_newcomers:  # whose kinds of device are not known yet
@@ -610,8 +636,8 @@ class Script:
         self.main.is_repeating = False
         # The code that opens a worker's first epoch is set-up, as it is for the run's first workers.
         # It may open a log under `is_main`, without which this worker cannot take over in that epoch.
-        if self._place != "epoch_start":
-            self.main.in_setup &= not self.progress.phases[self._phase_position].step
+        if self._place != "epoch_start" and self.progress.phases[self._phase_position].step > 0:
+            self.main.in_setup = False
         self.workers.group = self._group
         self._group.arrive()
         if self.state.frozen.rounded:
@@ -630,14 +656,18 @@ class Script:
         """
         saved = self._saved_suspects
         self._saved_suspects = {}
-        if saved and (advice := suspects.advice(saved, suspects.fingerprints(self.state))):
+        if not saved:
+            return
+        advice = suspects.advice(saved, suspects.fingerprints(self.state))
+        if advice:
             log.warning(f"the script may not continue as it would have without the resume{advice}")
 
     def _save(self, path: Path, *, preview: bool = False) -> None:
         if self.is_catching_up:
             raise UserError("the script has ended before the loop in which its state was saved")
         if not preview:
-            if (check := self.check_state()) is not None:
+            check = self.check_state()
+            if check is not None:
                 check()
             self.before_save()
         # The code after a finished loop may use the trained model, as when it makes a teacher of it.
@@ -669,8 +699,9 @@ class Script:
         if previous >= loop.index:
             saved["length"] = previous
         if isinstance(loop.source.data, Iterator):
-            names = (name for name, one in suspects.iterators().items() if one is loop.source.data)
-            saved["iterator"] = [None, *names][-1]  # the outermost, which may precede the epochs
+            names = [name for name, one in suspects.iterators().items() if one is loop.source.data]
+            if names:
+                saved["iterator"] = names[-1]  # the outermost, which may precede the epochs
         return saved
 
 

@@ -62,9 +62,11 @@ class WorkerExchange:
     def exchange(self, label: str, value: Any) -> dict[str, Any]:
         """Send a small ``value`` to all workers, and return each worker's value by its name."""
         collective = self.group.begin(label, 1, (), encode(value, self._framework))
-        while not isinstance(total := next_work(collective), Total):
+        work = next_work(collective)
+        while not isinstance(work, Total):
             collective.finish([b""], 0)
-        return {name: decode(note, self._framework) for name, note in total.workers.items()}
+            work = next_work(collective)
+        return {name: decode(note, self._framework) for name, note in work.workers.items()}
 
     def send(self, label: str, data: bytes | None) -> bytes | None:
         """Broadcast bytes of any size from one worker, and return them in every worker.

@@ -66,8 +66,9 @@ class ProjectClient:
         return await self._list(ListShared(at_barrier))
 
     async def _list(self, message: RequestMessage[FileList]) -> FileList:
-        while (reply := await self._request(message)).pending:
-            pass
+        reply = await self._request(message)
+        while reply.pending:
+            reply = await self._request(message)
         return reply
 
     async def read_list(self, reply: FileList) -> bytes:
@@ -105,7 +106,10 @@ class ProjectClient:
 
         sizes = blob_sizes(changes.files.values())
         text = changes.encode()
-        while (reply := await self._request(message, text)).pending or reply.missing:
+        while True:
+            reply = await self._request(message, text)
+            if not reply.pending and not reply.missing:
+                break
             await transfer_in_batches({digest: sizes[digest] for digest in reply.missing}, put)
 
     async def send_heartbeat(self, term: MainWorkerTerm) -> None:

@@ -56,7 +56,8 @@ def complete_snapshot(
             store.adopt(BlobStore(cache.path(previous[0])), missing)
         cache.remember(key, snapshot.digest, b"")
         missing = store.missing(missing)
-        cache.make_room(total := sum(missing.values()))
+        total = sum(missing.values())
+        cache.make_room(total)
         progress = ByteProgress("receiving the project", total, show)
         download(missing, BlobStore(store.directory, progress).add)
     return sum(missing.values())
@@ -182,7 +183,7 @@ class WorkingCopy:
         raise TryAgain(f"the worker that writes {self.folder} hangs for {patience:g} s")
 
     def note_progress(self, _size: int = 0) -> None:
-        """Show the workers that wait for the copy that this one does not hang."""
+        """Touch the copy's folder, so that the workers that wait for this one see its progress."""
         os.utime(self.folder)
 
     def find_stale(self, files: Mapping[str, FileVersion | None]) -> dict[str, FileVersion | None]:

@@ -146,7 +146,7 @@ class Destination:
             self._notes.clear()
 
     def report(self) -> None:
-        """Tell the user which files in the project are from the run, and which only seem to be."""
+        """List the returned files for the user, and warn of paths whose new version was diverted."""
         label = self._manifest.label
         own = self.written.keys() - self.diverted - self.displaced()
         if own:
@@ -191,7 +191,7 @@ class Destination:
     def _update(
         self, path: str, version: FileVersion, store: BlobStore, make_way: Callable[[], None]
     ) -> None:
-        """Replace a file, unless it has the right content, or is a log that only lacks its end."""
+        """Bring the file at ``path`` to ``version``: keep it, append to it, or else replace it."""
         last = self._logs.pop(path, None)
         known = None
         if last is not None and os.path.lexists(path) and last[0] == Stamp.of(os.lstat(path)):
@@ -264,7 +264,11 @@ class Destination:
             self.diverted.remove(path)
 
     def _aside(self, folder: str, path: str) -> Path:
-        """Return a file's place in a folder of the run's directory, where git sees no repository."""
+        """Return the path under ``folder`` in the run's directory for a diverted or replaced file.
+
+        Components named ``..`` or ``.git`` get an underscore, so that the file can neither leave the
+        folder nor create a repository.
+        """
         parts = Path(os.path.relpath(path, self._manifest.root)).parts
         names = [f"_{name}" if name.lower() in ("..", ".git") else name for name in parts]
         return self._output.joinpath(folder, *names)

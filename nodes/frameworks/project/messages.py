@@ -15,8 +15,10 @@ MAX_MISSING = 10_000
 SETUP_ATTEMPT = 0
 """The attempt in the `MainWorkerTerm` of a worker that has claimed the role before ``prepare``."""
 Stage = Literal["running", "paused", "ended", "exited"]
-"""How far a main worker is: its script is running, has paused to give up the role with all files
-flushed, or has ended, or its process has exited too.
+"""The state of a main worker when it uploads files.
+
+Its script is "running", is "paused" with all files flushed so that the role can move, or has "ended".
+"exited" means that its process is gone too.
 """
 
 

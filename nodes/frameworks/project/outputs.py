@@ -39,7 +39,7 @@ SWEEP_INTERVAL = 1.0
 SWEEP_SHARE = 0.02
 """The largest share of a core that those searches take."""
 _UNKNOWN = Stamp(-1, 0)
-"""Differs from the stamp of every file."""
+"""A stamp that matches no real file, and so makes a file count as changed."""
 
 
 class Baseline(ProjectDocument):
@@ -123,7 +123,7 @@ class Outputs:
                 await asyncio.to_thread(self._begin, manifest, files, stale, own_since_ns)
 
     def protect(self) -> None:
-        """Return no change to the predecessors' closed files until `repair` is called.
+        """Until `repair` is called, upload no changes to the files that earlier main workers closed.
 
         A successor repeats the script's set-up, which may clear its output directory, or write the
         header of a table with the mode "w". That must not erase what the run has written since.
@@ -298,7 +298,7 @@ class Outputs:
                 await asyncio.to_thread(self._collect, changes.files)
 
     def _collect(self, acknowledged: Mapping[str, FileVersion | None]) -> FileChanges:
-        """Forget the versions that are ``acknowledged`` or outdated, and return the others."""
+        """Drop the captured files that the driver has ``acknowledged``; return those left to upload."""
         with self._capturing, self._copy.cache.writing():
             for path, version in acknowledged.items():
                 if path in self._captured and self._captured[path] == version:

@@ -127,7 +127,10 @@ class FileReceiver:
         self._listing = listing
 
     def finish(self) -> None:
-        """Restore and report the run's files, because all other copies are now deleted. This blocks."""
+        """Write any returned files again that have since been displaced, and list them. This blocks.
+
+        It is the last chance to do so, because the stored run is deleted next.
+        """
         if self._listing is not None:
             self._destination.apply(self._displaced(self._state), self._store)
             self._destination.report()
@@ -154,7 +157,7 @@ class FileReceiver:
         return {path: state.applied[path] for path in paths if state.applied.get(path) is not None}
 
     def _was_written(self, path: str, version: FileVersion, started_ns: int) -> bool:
-        """Return True if a file has got this version during the run, or the start of it."""
+        """Return True if ``path`` was written during the run, and is ``version`` or a prefix of it."""
         if not os.path.isfile(path) or os.stat(path).st_ctime_ns < started_ns:
             return False
         with open(path, "rb") as file:

@@ -143,7 +143,7 @@ class ProjectService:
         return self._applying is not None and not self._applying.done()
 
     async def _is_pending(self) -> bool:
-        """Wait for the files that are being written, for as long as a request may be held."""
+        """Wait during one long poll, and return True if returned files are still being written."""
         if self._applying is not None:
             await asyncio.wait({self._applying}, timeout=LONG_POLL_FRACTION * self._timeout)
         return self._is_applying
@@ -293,7 +293,8 @@ class ProjectService:
             return None
         loop = asyncio.get_running_loop()
         worker = self._term.worker
-        heard_at = noted_at = loop.time()
+        heard_at = loop.time()
+        noted_at = heard_at
         clock = PauseAwareClock(heard_at, self._timeout)
         progress = self._progress
         reason = "a process was still writing, or a file is unreadable"

@@ -92,7 +92,7 @@ class ProjectSnapshot:
 
 
 class _Index(ProjectDocument):
-    """The files of the previous snapshot, each with its ``st_ctime_ns``, which no tool can preserve."""
+    """The previous snapshot's files, each with its ``st_ctime_ns``, which reveals any later write."""
 
     files: dict[str, tuple[int, FileVersion]] = {}  # noqa: RUF012
 
@@ -205,11 +205,12 @@ def _libraries(config: ScriptConfig, script: Path) -> dict[str, str]:
 
 
 def _normalize(path: str | Path) -> str:
-    """Return an absolute path as the snapshot spells it, also if it starts with a linked ``$PWD``."""
+    """Make a path absolute, and resolve the links that lead to the working directory or its parents."""
     absolute = Path(os.path.abspath(path))
     directory = os.getcwd()
     for parent in (absolute, *absolute.parents):
-        if is_within(directory, real := os.path.realpath(parent)):
+        real = os.path.realpath(parent)
+        if is_within(directory, real):
             return str(real / absolute.relative_to(parent))
     return str(absolute)
 
@@ -277,7 +278,8 @@ def _store_files(
             for path, (changed_ns, version) in _Index.decode(previous[1]).files.items():
                 status = selection.files.get(path)
                 if status and (status.st_ctime_ns, Stamp.of(status)) == (changed_ns, version.stamp):
-                    store.adopt(earlier, sizes := blob_sizes([version]))
+                    sizes = blob_sizes([version])
+                    store.adopt(earlier, sizes)
                     if not store.missing(sizes):
                         files[path] = version
     new = {path: Stamp.of(status) for path, status in selection.files.items() if path not in files}
@@ -305,7 +307,7 @@ def _store_file(store: BlobStore, path: str) -> FileVersion:
 
 
 def _locate_arguments(command: ScriptCommand, file: Path, sent: Sequence[str]) -> dict[str, str]:
-    """Return `ProjectManifest.arguments`. A path may reach the ``sent`` ones through a link."""
+    """Map the command's paths that lie within ``sent`` to their normalized forms, following links."""
     located = {} if command.is_module else {command.target: str(file)}
     for path in filter(os.path.isabs, map(path_in, command.arguments)):
         for form in (os.path.realpath(path), os.path.normpath(path)):
@@ -315,7 +317,7 @@ def _locate_arguments(command: ScriptCommand, file: Path, sent: Sequence[str]) -
 
 
 def _paths_outside(command: ScriptCommand, located: Collection[str]) -> list[str]:
-    """Return `ProjectManifest.outside`. A shell does not expand the tilde in ``--out=~/results``."""
+    """Return the script's arguments that are absolute paths, or start with ``~/``, and are not sent."""
     paths = [one if one.startswith("~/") else path_in(one) for one in command.arguments]
     return [
         path

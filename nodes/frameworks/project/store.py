@@ -152,7 +152,7 @@ class BlobStore:
             os.utime(file.fileno(), ns=(version.modified_ns, version.modified_ns))
 
     def complete(self, version: FileVersion, path: str, known: FileVersion | None) -> bool:
-        """Return True if the file at ``path`` has a version's content, or has got it by an append.
+        """Try to bring a file to ``version`` without replacing it, and return True on success.
 
         Only a log is appended to. ``known`` is the file's present content, which need not be read, if
         the caller knows it.

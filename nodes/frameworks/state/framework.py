@@ -20,13 +20,16 @@ LOCAL = "(local)"
 ELEMENTS = "(elements)"
 """The key of a tensor's own elements, if `Framework.capture` takes it apart."""
 RANDOM_STATE = "random state on "
-"""Precedes a kind of device in the key of a generator's state. Other kinds lack that key."""
+"""The prefix of the key of a generator's state. The kind of device follows, such as "cuda"."""
 ACCELERATOR = "accelerator"
 """The `TensorLayout.device` of a tensor on the accelerator on which its worker trains."""
 HOST = "host"
-"""That of a tensor which such a worker keeps on its CPU."""
+"""The `TensorLayout.device` of a CPU tensor in a worker that trains on an accelerator."""
 CPU = "cpu"
-"""That of a tensor in a worker that trains on its CPU. It stands for either; see `Placement`."""
+"""The `TensorLayout.device` of a tensor in a worker that trains on its CPU.
+
+Another worker may load it as `ACCELERATOR` or as `HOST`; see `Placement`.
+"""
 PIECE_BYTES = 8 << 20
 """Tensors are hashed, saved and loaded in pieces of at most this size."""
 
@@ -213,9 +216,11 @@ class Framework:
             into = into or np.random.Generator(known[tree["bit_generator"]]())
             into.bit_generator.state = tree
         elif kind == "numpy.RandomState":
-            (into := into or np.random.RandomState()).set_state(tree)
+            into = into or np.random.RandomState()
+            into.set_state(tree)
         elif kind == "Random":
-            (into := into or random.Random()).setstate(tree)
+            into = into or random.Random()
+            into.setstate(tree)
         elif into is not None:
             into.load_state_dict(tree)
         return into

@@ -47,7 +47,7 @@ from paramserver.errors import BadCheckpoint, UserError
 
 FORMAT = StoredFormat("paramserver-script-state", version=6, oldest=6)
 MAX_LIGHT_BYTES = 4 << 20
-"""The most bytes of a model, an optimizer or a variable of each step that a light file includes."""
+"""The size in bytes above which a light file omits a model, an optimizer or a rebound variable."""
 MAX_TREE_BYTES = 4 << 30
 _RUN_STATE = "run.state"
 
@@ -369,7 +369,10 @@ class ScriptState:
         return Unpacker(self.framework, fetch, self.registered(), protected, self._placement.place)
 
     def _pack(self, packer: Packer, values: Mapping[str, Any]) -> list[Any]:
-        """Return the name and node of each value, and False if the script has rebound the name."""
+        """Return ``[name, packed value, is_initial]`` for each value.
+
+        ``is_initial`` is False if the script has since bound the name to another object.
+        """
         return [
             [name, packer.pack(value, name), self._initial_ids.get(name) == self._identity(value)]
             for name, value in values.items()
@@ -482,7 +485,10 @@ class ScriptState:
         )
 
     def copied_leaves(self, leaves: Mapping[str, Any]) -> set[str]:
-        """Return those of the `leaves` that are only copies, which a ``state_dict()`` has made."""
+        """Return the names of the ``leaves`` that cannot be overwritten in place.
+
+        Those are the tensors of which an object's ``state_dict()`` returns a new copy each time.
+        """
         address = self.framework.address
         return {
             name

@@ -180,8 +180,10 @@ class Packer:
             raise OverflowError(name)
         if cls in _VALUES:
             return "value", cls.__name__, [("", part) for part in _VALUES[cls](value)]
-        if isinstance(value, np.generic) and self._framework.is_tensor(array := np.asarray(value)):
-            return "scalar", [list(self._framework.layout(array)), array.tobytes()], []
+        if isinstance(value, np.generic):
+            array = np.asarray(value)
+            if self._framework.is_tensor(array):
+                return "scalar", [list(self._framework.layout(array)), array.tobytes()], []
         if cls is np.ndarray and value.dtype == object:
             return "objects", value.shape, [(f".{i}", part) for i, part in enumerate(value.flat)]
         if isinstance(value, enum.Enum):
@@ -257,7 +259,8 @@ class Unpacker:
         self._templates = templates
         self._done: dict[int, Any] = {}
         self._taken = set(protected)
-        self._overwrite = self.is_final = True
+        self._overwrite = True
+        self.is_final = True
 
     def unpack(self, node: Any, into: Any, name: str, *, overwrite: bool | None = None) -> Any:
         """Rebuild a packed value, reusing the parts of ``into`` that have the right type and shape.
@@ -343,9 +346,8 @@ class Unpacker:
     def _unpack_code(self, detail: Any, children: Any, into: Any, name: str) -> Any:
         if callable(into) and name_of(into) == detail:
             return into
-        if (found := find_definition(detail)) is None or not (
-            detail in _KNOWN or is_user_defined(found)
-        ):
+        found = find_definition(detail)
+        if found is None or not (detail in _KNOWN or is_user_defined(found)):
             raise _missing(name, detail)
         # As after `self.loss = self.second_loss`, the saved name may be that of another method.
         method = getattr(getattr(into, "__self__", None), detail.rpartition(".")[2], None)

@@ -35,7 +35,7 @@ from paramserver.operating_system import apple_chip
 FLOAT_TYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The types of parameter whose gradients float32 represents exactly."""
 WATCHED_STEPS = 16
-"""For so many steps, the run checks that the script changes no tensor without the run's knowledge."""
+"""The number of initial steps in which the run checks that no unregistered tensor is trained."""
 MAX_PROBE_SCALE = 1024.0
 """The largest loss scale in a probe. A GradScaler starts with one that is meant to overflow."""
 
@@ -245,7 +245,8 @@ class TorchBackend(FrameworkBackend):
         if self._optimized != self._count_optimized():
             self._find_tensors()
         for key, (reference, values) in list(self._unknown.items()):
-            if (tensor := reference()) is None or tensor in self._names or step > WATCHED_STEPS:
+            tensor = reference()
+            if tensor is None or tensor in self._names or step > WATCHED_STEPS:
                 del self._unknown[key]
             elif step and not torch.equal(_sample(tensor), values):
                 raise UserError(

@@ -25,7 +25,7 @@ _model = SimpleNamespace(reference=lambda: None)
 
 
 def follow_model(method: Callable[[], Any]) -> None:
-    """Let a method tell the `model_device` from now on, without keeping its object alive."""
+    """Make `model_device` call ``method`` from now on. Only a weak reference to it is kept."""
     _model.reference = weakref.WeakMethod(method)
 
 

@@ -156,7 +156,8 @@ class TorchGradients:
         buffers have changed.
         """
         self._check_untouched()
-        if (flags := self._read_flags()) != self._flags:
+        flags = self._read_flags()
+        if flags != self._flags:
             changed = zip(self._names.values(), flags, self._flags, strict=True)
             raise UserError(
                 f"{next(name for name, new, old in changed if new != old)} was written to, frozen or "
@@ -236,13 +237,15 @@ class TorchGradients:
                 grad = grad.to(parameter.dtype).to_sparse(1)
             elif grad.dtype != parameter.dtype or not parameter.is_contiguous():
                 grad = torch.empty_like(parameter).copy_(grad)
-            parameter.grad = (
-                grad if self._earlier[index] is None else self._earlier[index].add_(grad)
-            )
+            if self._earlier[index] is None:
+                parameter.grad = grad
+            else:
+                parameter.grad = self._earlier[index].add_(grad)
 
     def close(self) -> None:
         """Drop the partial sums."""
         self._sent = []
         self._fresh = []
         self._earlier = []
-        self._microbatch = self._sums = None
+        self._microbatch = None
+        self._sums = None

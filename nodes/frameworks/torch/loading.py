@@ -24,7 +24,7 @@ from nodes.frameworks.state import Framework, Generators
 from nodes.frameworks.torch import internals
 
 PROBED_EXAMPLES = 32
-"""A small batch is probed repeatedly, until so many examples have had the chance to differ."""
+"""The number of examples that are loaded again to detect randomness, by repeating a small batch."""
 
 _Request = tuple["_Indices", Part, int]
 """A batch, the part of it to load, and how often to load that part."""
@@ -42,7 +42,7 @@ def open_source(
 
 
 class _Microbatches:
-    """A dataset that maps indices, a seed and a count to so many copies of a microbatch."""
+    """A dataset that loads the microbatch with the key ``(indices, seed, count)`` repeatedly."""
 
     def __init__(self, loader: Any, generators: Generators) -> None:
         self.dataset = loader.dataset
@@ -71,9 +71,13 @@ def _initialize_worker(user_function: Any, worker: int) -> None:
 
 
 def _keys(wanted: deque[_Request], sent: deque[_Request | None]) -> Iterator[tuple[Any, int, int]]:
-    """Yield the key of the next wanted request, or an empty key, since a sampler cannot pause."""
+    """Act as the inner loader's sampler: move each request from ``wanted`` to ``sent``; yield its key.
+
+    A sampler cannot pause, so it yields a key that loads nothing while there is no request.
+    """
     while True:
-        sent.append(request := wanted.popleft() if wanted else None)
+        request = wanted.popleft() if wanted else None
+        sent.append(request)
         if request is None:
             yield (), 0, 0
         else:
@@ -112,7 +116,7 @@ class _Prefetcher:
             self._iterator = iter(inner)
 
     def load(self, request: _Request, predicted: list[_Request]) -> Any:
-        """Return the result of a request. Only those of ``predicted`` requests are kept for later."""
+        """Return the microbatches for ``request``, and prefetch the ``predicted`` ones."""
         keep = dict.fromkeys([request, *predicted])
         self._ready = {key: value for key, value in self._ready.items() if key in keep}
         self._wanted.clear()
@@ -126,7 +130,8 @@ class _Prefetcher:
                     raise  # no key was sent in place of the result, so a process has failed
                 result = error  # the script may never ask for this microbatch
             self._ready[self._sent.popleft()] = result
-        if isinstance(result := self._ready.pop(request), Exception):
+        result = self._ready.pop(request)
+        if isinstance(result, Exception):
             raise result
         return result
 
@@ -224,7 +229,10 @@ class _Sampled(BatchSource):
         return self._prefetcher.load(request, predicted)
 
     def probe(self, batch: _Indices, seed: int) -> BatchSummary:
-        """Load a batch repeatedly in one process, where a private generator must move on."""
+        """Load a batch several times with one seed, and return a summary of what stays the same.
+
+        All loads happen in one process, so that a dataset's own generator shows as a difference.
+        """
         times = 1 + -(-PROBED_EXAMPLES // max(batch.count, 1))
         loaded = self.load((batch, Part(0, batch.count, seed), times))
         probes = [data.summarize(one, self._framework) for one in loaded]

@@ -27,7 +27,10 @@ def _read(file: TensorFile, name: str) -> torch.Tensor:
 
 
 def _assemble(own: Any, name: str, stored: dict[str, Any]) -> Any:
-    """Take the parts of a tensor like ``own`` out of ``stored``, and return that tensor, or None."""
+    """Remove the tensor ``name`` from ``stored`` and return it, or return None if it is missing.
+
+    If the model's ``own`` tensor is quantized or a subclass, it is rebuilt from its stored parts.
+    """
     captured = None
     if isinstance(own, torch.Tensor) and not (own.is_sparse or TORCH.is_plain_tensor(own)):
         captured = TORCH.capture(own)

@@ -28,7 +28,7 @@ from nodes.frameworks.torch.noise import rounding_of
 MAX_ELEMENTS = 1 << 25
 """A product with a larger factor is not perturbed, because that copies its factors."""
 SUMMATION_BITS = 4
-"""So many last bits of float32 are perturbed, since a long sum has larger errors than its terms."""
+"""The number of low bits of float32 to perturb. A long sum has larger errors than its terms."""
 _FIRST_FACTOR = {"mm": 0, "bmm": 0, "convolution": 0, "addmm": 1, "baddbmm": 1}
 """The operators that multiply two consecutive arguments, and the position of the first."""
 _TYPES = (torch.float32, torch.bfloat16, torch.float16)

@@ -71,7 +71,8 @@ class ClusterGroup:
         self.joined = False
         self.memory = worker.memory
         self._calls: deque[Callable[[], object]] = deque()
-        self._is_awake = self.is_exiting = False
+        self._is_awake = False
+        self.is_exiting = False
         self._unsent = 0  # the elements that were posted since the event loop last ran
         self._error: BaseException | None = None  # of a call for which nobody has waited
         self._tasks: set[asyncio.Task[None]] = set()
@@ -132,7 +133,7 @@ class ClusterGroup:
         return self._member.share(parts)
 
     def configure_framework(self) -> None:
-        """Change the settings of a framework that the script has imported. Only a check does so."""
+        """Do nothing. Under ``paramserver check``, a subclass turns on deterministic algorithms."""
 
     def claim_main(self) -> bool:
         """See `Group.claim_main`."""
@@ -155,7 +156,7 @@ class ClusterGroup:
         return self._start
 
     def _replace_start(self, file: Path) -> None:
-        """Delete the last preview, because ``file`` is a newer one, or the state."""
+        """Delete the previous preview, and start from ``file``, a newer preview or the full state."""
         assert self._start is not None
         self._start.unlink(missing_ok=True)
         self._start = file
@@ -339,20 +340,21 @@ class ClusterGroup:
         return self
 
     def next(self) -> Span | Total:
-        """See `MemberCollective.next`."""
+        """See `Collective.next`."""
         return self._call(lambda: self._collective.next())
 
     def weigh(self, weighting: Weighting) -> None:
-        """See `MemberCollective.weigh`."""
+        """See `Collective.weigh`."""
         self._post(lambda: self._collective.weigh(weighting), wake=False)
 
     def send(self, index: int, array: Elements | None) -> None:
-        """See `MemberCollective.send`."""
-        self._unsent += 0 if array is None else array.size
+        """See `Collective.send`."""
+        if array is not None:
+            self._unsent += array.size
         self._post(lambda: self._collective.send(index, array), wake=self._unsent >= WAKE_SIZE)
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
-        """See `MemberCollective.finish`."""
+        """See `Collective.finish`."""
         self._post(lambda: self._collective.finish(parts, examples))
 
     def pull_rows(self, step: int, table: int, keys: Keys, training: bool) -> Floats:
@@ -411,7 +413,8 @@ class ClusterGroup:
             try:
                 self._calls.popleft()()
             except Exception as error:
-                self._error = self._error or error
+                if self._error is None:
+                    self._error = error
 
     def _call(self, work: Callable[[], Awaitable[T]]) -> T:
         """Await ``work`` on the event loop, after all calls that were posted before it."""
@@ -435,13 +438,15 @@ class ClusterGroup:
                 result.set_exception(error)
 
         def start() -> None:
-            self._tasks.add(task := asyncio.create_task(run()))
+            task = asyncio.create_task(run())
+            self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
         self._post(start)
         while worker.dismissal is None:
             with contextlib.suppress(TimeoutError):
-                if not isinstance(error := result.exception(CHECK_INTERVAL), RunEnded | TryAgain):
+                error = result.exception(CHECK_INTERVAL)
+                if not isinstance(error, RunEnded | TryAgain):
                     return result.result()
                 worker.on_member_end(error)
                 break
@@ -450,7 +455,8 @@ class ClusterGroup:
     def exit(self) -> SystemExit:
         """Return the exception that ends the script of a dismissed worker."""
         self.is_exiting = True
+        end = self._worker.dismissal
         # A script that has not joined must not unwind: a `finally` block might save its initial model.
-        if (end := self._worker.dismissal) is None or self.step == SETUP:
+        if end is None or self.step == SETUP:
             threading.Event().wait()  # the peer's thread restarts the process, or terminates it
         return SystemExit(end.exit_code if end is not None else 1)

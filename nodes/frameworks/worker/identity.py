@@ -56,7 +56,8 @@ class UserCode:
             if (content := _hash_file(file, self._read)) is not None:
                 depth = name.count(".") + (2 if file.stem == "__init__" else 1)
                 label = "/".join(file.parts[-depth:])[-MAX_NAME_CHARS:]
-                modules[name] = self._files[file] = Digest(label=label, hash=content)
+                modules[name] = Digest(label=label, hash=content)
+                self._files[file] = modules[name]
         versions = {
             name: str(getattr(sys.modules[name], "__version__", ""))
             for name in FRAMEWORKS

@@ -52,7 +52,9 @@ class Output:
         self._next = SETUP, 0  # the position of the next line
         # For each stream, the row with the cursor is last, and the rows below it come before.
         self._rows: dict[Stream, list[bytes]] = {"stdout": [b""], "stderr": [b""]}
-        self._written_chars = self._taken_chars = self._dropped = 0
+        self._written_chars = 0
+        self._taken_chars = 0
+        self._dropped = 0
 
     def __len__(self) -> int:
         return len(self._lines)
@@ -63,7 +65,8 @@ class Output:
         Output that native code writes directly to the file descriptors is not recorded.
         """
         for name in self._rows:
-            if isinstance(old := getattr(sys, name), io.TextIOWrapper):
+            old = getattr(sys, name)
+            if isinstance(old, io.TextIOWrapper):
                 old.flush()
                 tee: Any = _Tee(old.fileno(), name, self)
                 setattr(

@@ -150,9 +150,10 @@ class WorkerPeer:
             status = reason.detail.get("status")
             if status == "left" and self._leave_code is not None:
                 self._dismiss(ScriptEnd(self._leave_code))
+            elif status in ("stopped", "failed"):
+                self._dismiss(ScriptEnd(TryAgain.exit_code, str(reason)))
             else:
-                code = TryAgain.exit_code if status in ("stopped", "failed") else 0
-                self._dismiss(ScriptEnd(code, str(reason) if code else ""))
+                self._dismiss(ScriptEnd(0))
         elif not isinstance(reason, TryAgain):
             return  # the script gets this error from its next call
         elif isinstance(reason, Banned) or self._leave_code is not None:
@@ -200,9 +201,10 @@ class WorkerPeer:
         self._role.kind = description.kind
         self._wake.set()
         await self._accepted.wait()
-        member = self._member = await self._role.join(
+        member = await self._role.join(
             partial(WorkerStore, self._link, self.files, self.project.upload)
         )
+        self._member = member
         self._wake.set()
         return member
 
@@ -288,7 +290,8 @@ class WorkerPeer:
         self, peer: Peer, group: asyncio.TaskGroup, tasks: list[asyncio.Task[None]]
     ) -> None:
         """Send reports to the driver and obey its replies, until the script ends or must restart."""
-        watching = draining = False
+        watching = False
+        draining = False
         due = 0.0
         status = ""
         while not self._ended and self._restart_with is None:

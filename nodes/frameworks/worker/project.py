@@ -92,7 +92,8 @@ class WorkerProject:
         """
         if self._digest is None:
             return command, command.find()
-        manifest = self._manifest = self._wait(self._client.fetch_manifest(self._digest))
+        manifest = self._wait(self._client.fetch_manifest(self._digest))
+        self._manifest = manifest
         cache = Cache.default()
         copy = self.copy
         snapshot = ProjectSnapshot(manifest, cache)
@@ -267,7 +268,8 @@ class WorkerProject:
         Call this after the script has ended. The parent uploads them once this process has exited; see
         `fork_worker`.
         """
-        if self.copy is not None and (outputs := self._outputs) is not None:
+        outputs = self._outputs
+        if self.copy is not None and outputs is not None:
             with contextlib.suppress(OSError):  # the driver reports that the last files are missing
                 baseline_file(self.copy, os.getpid()).write_bytes(outputs.baseline().encode())
 

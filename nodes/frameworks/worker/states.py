@@ -231,7 +231,7 @@ class WorkerStore:
         self._changes.notify()
 
     def _is_link_free(self) -> bool:
-        """Return True unless a newcomer, and so the whole run, waits for bytes from this worker."""
+        """Return False while a newcomer downloads a state from this worker, which stalls the run."""
         recently = self._loop.time() - self._spec.timeout
         times = [copy.awaited_at for copy in self._copies.values()]
         return all(time is None or time < recently for time in times)

@@ -47,7 +47,8 @@ class SessionRun:
         self._progress = progress
         self._callbacks = callbacks
         self._mailbox = Mailbox()
-        self.stopped_on_purpose = self.in_callback = False
+        self.stopped_on_purpose = False
+        self.in_callback = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context: Context | None = None
         self._stop_requests = 0

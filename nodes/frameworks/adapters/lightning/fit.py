@@ -31,7 +31,11 @@ _END = object()
 
 
 class _Batches:
-    """The whole batches of a ``CombinedLoader``. Without a length, it looks ahead as Lightning does."""
+    """Iterates over the batches of a ``CombinedLoader``, without their indices.
+
+    With ``looks_ahead``, it reads one batch ahead to set ``is_last``, as Lightning does for a loader
+    without a length.
+    """
 
     def __init__(self, loader: Any, *, looks_ahead: bool) -> None:
         self._loader = loader
@@ -110,7 +114,7 @@ class Fit:
             logger.save()
 
     def _attributes(self) -> Iterator[Attributes]:
-        """Yield the attributes of all that has hooks."""
+        """Yield an `Attributes` tracker for the module, the callbacks and the data module."""
         trainer = self._trainer
         ignored = {*internals.NOT_STATE, *vars(torch.nn.Module())}
         yield HookAttributes(self._module, self._module, ignored)
@@ -134,7 +138,8 @@ class Fit:
         self._has_begun = True
         self._follow_main()
         if (first := self._first_epoch) is None:
-            first = self._first_epoch = trainer.current_epoch
+            first = trainer.current_epoch
+            self._first_epoch = first
         last = trainer.max_epochs if trainer.max_epochs >= 0 else MAX_EPOCHS
         for epoch in self.run.epochs(range(first, last)):
             if self._script.is_catching_up:  # the epoch's opening hooks need its number
@@ -161,7 +166,8 @@ class Fit:
         loops = self._loops
         combined = self._loops.loader
         length = self._trainer.num_training_batches
-        data = batches = _Batches(combined, looks_ahead=length == math.inf)
+        batches = _Batches(combined, looks_ahead=length == math.inf)
+        data = batches
         is_one_loader = combined.iterables is combined.flattened[0]
         if is_one_loader and length < math.inf and not self.steps.hooks_use_batch:
             data = combined.iterables  # each worker then loads only its own microbatches
@@ -179,7 +185,7 @@ class Fit:
             )
 
     def _follow_main(self) -> None:
-        """Take the main worker's ``should_stop``, and what its hooks have changed."""
+        """Copy ``trainer.should_stop``, and the attributes that hooks change, from the main worker."""
         label = f"trainer.should_stop in step {self.run.step}"
         self._trainer.should_stop = self._decisions.follow(label, bool(self._trainer.should_stop))
         self._update_rank()

@@ -110,7 +110,8 @@ class Loops:
 
         This shortens the epochs as ``limit_train_batches`` would.
         """
-        length = self._epochs.max_batches = self.batches_begun + 1
+        length = self.batches_begun + 1
+        self._epochs.max_batches = length
         self._trainer.val_check_batch = min(self._trainer.val_check_batch, length)
 
     def train_batch(self, batch: Any, *, is_last: bool, after_hooks: Callable[[], None]) -> None:
@@ -233,7 +234,8 @@ def set_directories(trainer: Any, versions: list[Any], paths: list[Any]) -> None
 
 def continue_csv(logger: Any) -> None:
     """Make a ``CSVLogger`` append to an earlier main worker's file, instead of deleting it."""
-    if (path := Path(logger.log_dir, "metrics.csv")).exists():
+    path = Path(logger.log_dir, "metrics.csv")
+    if path.exists():
         header = next(csv.reader(path.read_text().splitlines()[:1]), [])
         kept = path.replace(path.with_suffix(".kept"))
         logger._experiment = None

@@ -38,7 +38,8 @@ def disable_compute_groups(module: Any) -> None:
     """
     for one in module.modules():
         if hasattr(one, "_enable_compute_groups"):
-            one._enable_compute_groups = one._groups_checked = False
+            one._enable_compute_groups = False
+            one._groups_checked = False
 
 
 class StepLogs:
@@ -144,7 +145,11 @@ def _item(value: Any) -> float:
 
 
 def _clear(metric: Any) -> None:
-    """Reset a metric without its operands, and without emptying the lists that it has had."""
+    """Reset a metric's own state to its defaults.
+
+    Unlike ``Metric.reset``, this leaves the operands of a composed metric alone, and replaces lists
+    instead of emptying them, because the caller may still hold them.
+    """
     for name, default in metric._defaults.items():
         setattr(metric, name, [] if isinstance(default, list) else default.clone())
     metric._update_count = 0

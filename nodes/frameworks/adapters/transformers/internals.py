@@ -140,7 +140,10 @@ class StagingTrainer(Trainer):
 
 
 def _is_written_by(folder: str, step: int) -> bool:
-    """Return False for a user's copy of a checkpoint, and for that of a run that has got further."""
+    """Return True if ``folder`` is named ``checkpoint-N``, where N is at most ``step``.
+
+    That excludes a user's renamed copies, and checkpoints of a run that has trained further.
+    """
     number = Path(folder).name.removeprefix(f"{PREFIX_CHECKPOINT_DIR}-")
     return number.isdecimal() and int(number) <= step
 

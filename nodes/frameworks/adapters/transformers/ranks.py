@@ -15,7 +15,10 @@ from nodes.frameworks.loop.script import script_of
 from nodes.frameworks.torch.state.conversion import TORCH
 
 Reader = Literal["script", "library", "writer"]
-"""Whose code is running. The writer of a checkpoint acts as the main worker, even if there is none."""
+"""Who calls `is_main`: the user's script, the library, or the code that writes a checkpoint.
+
+The writer of a checkpoint acts as the main worker, even while the run has none.
+"""
 _reader = ContextVar[Reader]("reader", default="script")
 
 
@@ -66,7 +69,8 @@ def in_script_setup(state: Any) -> Iterator[None]:
 
 
 class _State:
-    is_world_process_zero = is_local_process_zero = property(is_main, lambda *_: None)
+    is_world_process_zero = property(is_main, lambda *_: None)
+    is_local_process_zero = is_world_process_zero
 
 
 class Arguments:
@@ -82,7 +86,8 @@ class Arguments:
 class AcceleratorMixin:
     """A mixin that makes the trainer's ``Accelerator`` treat the main worker as the main process."""
 
-    is_main_process = is_local_main_process = property(is_main)
+    is_main_process = property(is_main)
+    is_local_main_process = is_main_process
 
     def wait_for_everyone(self) -> None:
         """If the script calls this, wait until all workers see the main worker's closed files."""

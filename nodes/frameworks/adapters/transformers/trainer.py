@@ -161,7 +161,8 @@ def _keep_saved_models(model_class: Any) -> None:
 class _ElasticTrainer(internals.PrivateOverrides):
     """The public methods that `prepare` overrides in a trainer of any class."""
 
-    is_world_process_zero = is_local_process_zero = ranks.is_main
+    is_world_process_zero = ranks.is_main
+    is_local_process_zero = ranks.is_main
 
     def connect_to_run(
         self, join: Callable[..., AdapterRun], loss_weight: LossWeight | None
@@ -229,7 +230,9 @@ class _ElasticTrainer(internals.PrivateOverrides):
         script = script_of(TORCH)
 
         def call(event: str, wanted: Callable[[Any], bool]) -> Any:
-            state.is_world_process_zero = state.is_local_process_zero = script.is_main
+            is_main = script.is_main
+            state.is_world_process_zero = is_main
+            state.is_local_process_zero = is_main
             handler = copy.copy(self.callback_handler)
             result = control
             for callback in list(filter(wanted, handler.callbacks)):

@@ -103,10 +103,13 @@ class Training:
         self.run: AdapterRun
         self.steps: TrainerSteps | None = None
         self.best: dict[str, Any] | None = None
-        self.all_workers_log = self.has_saved = False
+        self.all_workers_log = False
+        self.has_saved = False
         self._epochs: Generator[int] | None = None
         self._batches: Generator[Batch] | None = None
-        self._has_joined = self._is_reporting = self._should_stop = False
+        self._has_joined = False
+        self._is_reporting = False
+        self._should_stop = False
         self._postponed: set[str] = set()  # the flags that will stop the loop after this step
         self._opening: tuple[float, int] = (0, 0)  # state.epoch and global_step before this epoch
         self._progress: float | None = None  # state.epoch after the latest step of this epoch
@@ -114,7 +117,7 @@ class Training:
         logging.getLogger(Trainer.__module__).addFilter(self._shows)
 
     def _shows(self, record: logging.LogRecord) -> bool:
-        """Drop the trainer's warning that an epoch is empty, if this worker has skipped the epoch."""
+        """Filter out the trainer's warning about an empty epoch, which a skipped epoch would cause."""
         return not (self._has_joined and "a single sample" in str(record.msg))
 
     def state_dict(self) -> dict[str, Any]:
@@ -201,7 +204,11 @@ class Training:
         return control
 
     def _postpone_stop(self, control: Any, *, has_ended: bool) -> None:
-        """Keep a worker from leaving between two batches of a step, where the others cannot follow."""
+        """Hold back a callback's request to stop until the step ``has_ended``.
+
+        A worker must not leave the loop between two batches of a step, because the others would go
+        on.
+        """
         self._postponed |= {flag for flag in _STOP_FLAGS if getattr(control, flag)}
         for flag in self._postponed:
             setattr(control, flag, has_ended)

@@ -78,7 +78,10 @@ class _Result(NamedTuple):
 
 
 class _Finding(NamedTuple):
-    """How a worker differs from the oldest one. It ``can_go_on`` if both can still take a step."""
+    """The outcome of comparing a worker with the oldest one, and a description of the difference.
+
+    ``can_go_on`` is False if the two differ so much that they cannot take a step together.
+    """
 
     outcome: int = PASSED
     text: str = ""
@@ -225,7 +228,10 @@ def _compare_gradients(
 def _conclude(
     pair: tuple[ProbeSummary, ProbeSummary], found: Distances, noise: Distances
 ) -> _Finding:
-    """Judge a ``pair`` of first probes, given what precise probes have ``found``."""
+    """Decide whether the difference between two workers' probes is more than noise.
+
+    ``pair`` has their first probes, and ``found`` is the distance between their precise probes.
+    """
     allowed = tolerance(*pair)
     outcome = judge(found, noise, allowed)
     # A difference may also vanish because the first probe has overwritten an unregistered variable.
@@ -271,14 +277,17 @@ def _warn_of_override(context: StepContext, name: str, reason: str) -> None:
 
 
 def note_examples(context: StepContext, examples: StepExamples | None) -> Any:
-    """Return what `compare_examples` needs from this worker, if ``examples`` are compared."""
+    """Return this worker's input to `compare_examples`, or None if ``examples`` is None."""
     if examples is None:
         return None
     return context.script.workers.joined_at, examples.probe(context.phase.derive_seed("probe"))
 
 
 def compare_examples(context: StepContext, notes: dict[str, Any]) -> bool:
-    """Return False if a worker has loaded other examples, and leaves; see `WorkerExchange.settle`."""
+    """Check that all workers have loaded the same examples, given their `note_examples`.
+
+    The result is False if a worker differs and must leave the run; see `WorkerExchange.settle`.
+    """
     if not all(notes.values()):
         return True
     joined = {name: joined_at for name, (joined_at, _) in notes.items()}

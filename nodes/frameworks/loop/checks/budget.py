@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 
 TIME_SHARE = 0.01
+"""The fraction of a run's time that the checks may take."""
 FREE_SECONDS = 0.5
 """The checks may take this long, plus `TIME_SHARE` of the run's time."""
 RESERVED_SHARE = 1 / 3

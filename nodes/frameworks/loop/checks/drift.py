@@ -39,7 +39,7 @@ def is_due(steps: int) -> bool:
 
 
 class _Note(NamedTuple):
-    """What a worker tells the others before a comparison."""
+    """A worker's message before a comparison: its time budget, its age, and its kind of device."""
 
     has_time: bool
     joined_at: int
@@ -149,9 +149,10 @@ class Drift:
         return differs
 
     def note_rounding(self, name: str, *, is_unlike: bool | None = None) -> None:
-        """Report that the workers have adopted one of several values of ``name``, which were close.
+        """Report that the workers were resynchronized, because ``name`` differed by rounding.
 
-        By default, the last check says whether their devices are unlike.
+        ``is_unlike`` says whether they have different kinds of device. It defaults to what the last
+        comparison has found.
         """
         if is_unlike is None:
             is_unlike = self._was_mixed
@@ -171,7 +172,7 @@ class Drift:
                 )
 
     def tolerates(self, name: str, reason: str) -> bool:
-        """Return True if the user has turned a real difference in ``name`` into a warning, and warn."""
+        """Return True, and warn once, if ``--warn-only drift`` allows a real difference in ``name``."""
         if self._only_warns and self._is_first("tolerated"):
             log.warning(f"{reason}. They are resynchronized, because of --warn-only drift")
             self._workers.group.report_inexact(
@@ -214,7 +215,10 @@ class Drift:
     def _resynchronize(
         self, label: str, notes: dict[str, _Note], steps: int, checksums: dict[str, dict[str, int]]
     ) -> None:
-        """Make the workers of each kind equal, whose bounds are tighter, and then all workers."""
+        """Make all workers' values equal.
+
+        Workers with the same kind of device are compared first, because a tighter tolerance applies.
+        """
         members = sorted(checksums, key=lambda name: notes[name].joined_at)
         kinds = dict.fromkeys(note.kind for note in notes.values())
         is_mixed = len(kinds) > 1 or any(note.was_mixed for note in notes.values())
@@ -278,7 +282,11 @@ class Drift:
     def _compare_offers(
         self, comparison: _Comparison, offers: dict[str, _Offer], names: list[str], exempt: set[str]
     ) -> bool:
-        """Settle the differences in scalars and shapes. Return True if they explain all others."""
+        """Compare the members' scalars and tensor shapes, and pass real differences to `_settle`.
+
+        The result is True if a near tie has given them different learning rates. That also explains
+        the differences in their tensors.
+        """
         first, *others = comparison.members
         expected = offers[first]
         has_forked = False
@@ -313,7 +321,10 @@ class Drift:
         exempt: Collection[str],
         originals: Collection[str],
     ) -> None:
-        """Judge and adopt the tensors of ``source``. A wrong one stays, so that a retry finds it."""
+        """Replace this worker's tensors by those of ``source``, where they differ only by rounding.
+
+        A tensor that differs by more is kept, so that a repeated comparison still detects it.
+        """
         state = self._state
         framework = state.framework
         steps = comparison.steps - (comparison.notes[source].compared_at or 0)
@@ -395,7 +406,10 @@ class Drift:
     def _receive(
         self, comparison: _Comparison, source: str, produce: Callable[[], bytes]
     ) -> bytes | None:
-        """Return what ``source`` produces in the comparison's other members, and None elsewhere."""
+        """Call ``produce`` in the worker ``source``, and send the bytes to the compared members.
+
+        The result is None in ``source`` itself, and in workers that are not being compared.
+        """
         me = self._workers.group.name
         data = self._workers.send(comparison.label, produce() if me == source else None)
         if data is None:
@@ -403,7 +417,10 @@ class Drift:
         return data if me != source and me in comparison.members else None
 
     def _settle(self, comparison: _Comparison, one: str, other: str, wrong: Sequence[str]) -> None:
-        """Act on the names of the values, if any, in which two members really differ."""
+        """Handle two members whose values ``wrong`` differ by more than rounding, if there are any.
+
+        Unless the user has asked for only a warning, `WorkerExchange.settle` decides who must leave.
+        """
         if not wrong:
             return
         older, younger = sorted((one, other), key=comparison.members.index)
@@ -424,7 +441,7 @@ class Drift:
 
 
 def _optimizer_state(names: Collection[str]) -> set[str]:
-    """Return those names of leaves that PyTorch's or NNX's optimizers keep for their parameters."""
+    """Return the ``names`` that refer to per-parameter state of a PyTorch or NNX optimizer."""
     optimizers = {name.partition(".param_groups.")[0] for name in names if ".param_groups." in name}
     prefixes = tuple(f"{optimizer}.state." for optimizer in optimizers)
     return {name for name in names if name.startswith(prefixes) or ".opt_state." in name}

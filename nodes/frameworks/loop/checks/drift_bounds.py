@@ -30,21 +30,27 @@ EPSILON = {"bfloat16": 2.0**-7, "float16": 2.0**-10} | dict.fromkeys(
 )
 """The machine epsilon of each type. A float64 may hold what was computed in float32."""
 MIN_SCALE = 1e-3
-"""Values nearer to zero are allowed the error of this one, since they may result from cancellation."""
+"""The smallest magnitude to which a tolerance is relative.
+
+Smaller values may result from cancellation, so their relative errors can be large.
+"""
 MIN_MOMENT_SCALE = 1e-8
-"""The same for an optimizer's bfloat16 state, all of which may be below the error of `MIN_SCALE`."""
+"""Replaces `MIN_SCALE` for an optimizer's bfloat16 state, whose values may all be far smaller."""
 UPDATE_ERROR = 0.01
 """The relative error of an element-wise update. A gradient's norm, for clipping, has the largest."""
 FEW_ELEMENTS = 32
-"""Fewer elements say nothing about a direction, and may by chance return to where they have been."""
+"""The number of elements below which a tensor is too small for statistics about its errors."""
 MAX_FLIPPED = 0.01
-"""The share of an integer tensor, such as a pruning mask, that near ties flip on unlike devices."""
+"""The fraction of an integer tensor's elements that may differ between unlike devices.
+
+In a pruning mask, for example, rounding decides between weights of nearly equal size.
+"""
 MAX_ITERATE_DISTANCE = 0.1
 """How far apart two results of a power iteration may be, which a GPU may compute in bfloat16."""
 MAX_MOVE_ERROR = 0.5
 """On equal devices, a trained 16-bit tensor may differ by this share of the distance it has moved."""
 SAMPLE_BYTES = 16 << 10
-"""That distance is measured on so many of its first bytes."""
+"""The number of a tensor's first bytes on which `have_moved_alike` measures its movement."""
 SKETCH_SIZE = 1021
 CHUNK_BYTES = 1 << 20
 
@@ -63,7 +69,10 @@ class UpdateHistory(NamedTuple):
 
 @dataclass
 class _Errors:
-    """Sums over the errors of some elements. ``outward`` counts those toward zero as negative."""
+    """Running sums of a tensor's element-wise errors: their absolute values and their squares.
+
+    ``outward`` is a signed sum, in which errors away from zero are positive.
+    """
 
     absolute: float = 0.0
     squares: float = 0.0
@@ -76,7 +85,7 @@ class _Errors:
 
     @property
     def is_one_sided(self) -> bool:
-        """True if nearly all point toward zero, or away from it, and too many to do so by chance."""
+        """True if the errors almost all shrink the values, or almost all grow them, beyond chance."""
         return abs(self.outward) > max(0.95 * self.absolute, math.sqrt(FEW_ELEMENTS * self.squares))
 
 
@@ -169,7 +178,10 @@ def _updates_explain(
     steps: int,
     updates: UpdateHistory,
 ) -> bool:
-    """Return True if inexact updates explain ``excess``, given sketches of two tensors' movements."""
+    """Return True if inexact optimizer updates can explain the errors in ``excess``.
+
+    ``own`` and ``other`` are sketches of how far the two tensors have moved since the last check.
+    """
     norm = np.linalg.norm
     error = math.sqrt(excess.squares)
     shorter = own if norm(own) < norm(other) else other

@@ -36,8 +36,9 @@ NOISE_FACTOR = 4.0
 MIN_NORM = 1e-3
 """Differences are relative to at least this norm. A gradient near zero consists of rounding errors."""
 SAMPLES = 256
+"""The approximate number of elements that are sampled to find the precision of an array."""
 MIN_DISTINCT = 8
-"""So many elements of an array tell its precision, if enough of them are distinct."""
+"""The number of distinct values that a sample needs to reveal the precision of its array."""
 
 
 class ProbeSummary(NamedTuple):

@@ -36,10 +36,11 @@ from paramserver.errors import UserError
 log = logging.getLogger(__name__)
 
 SMALL_MODEL = 100_000
+"""The number of parameters up to which a model's early checks ignore the time budget."""
 EARLY_VISITS = 16
-"""Up to so many parameters and executions of a loop, a check that is due does not ask the budget."""
+"""The number of executions of a loop during which a `SMALL_MODEL` is checked without a time limit."""
 MAX_LOSSES = 4
-"""A loop that a step executes more often than this is taken to repeat its losses."""
+"""The most executions of one loop within a step that are checked as separate losses."""
 _TIMER = re.compile(r"(\b|_)(timer?|start|end|elapsed|duration|seconds|dt|t\d|tic|toc)(\b|_)")
 """A variable with such a name is expected to differ between two repeats, so no warning names it."""
 _INSTEAD = (
@@ -230,7 +231,7 @@ class LoopChecks:
         return {k: v for k, v in variables if k.startswith("run.state.")} | state.checksums()
 
     def _is_trusted(self, measurement: ProbeSummary) -> bool:
-        """Return True if the script itself has said both how to split a batch and how to add it up."""
+        """Return True if the user has fixed the microbatches and declared the loss's weight or sum."""
         context = self._context
         is_adapter = context.options.falls_back_to_whole_batches
         return context.splitter.is_fixed and measurement.is_declared and not is_adapter
@@ -254,7 +255,7 @@ class LoopChecks:
             )
 
     def _conclude(self, findings: _Findings) -> None:
-        """Refuse the script, or else fix the split and warn, with all findings in one message."""
+        """Raise `UserError` for fatal findings. Otherwise warn, and freeze the split if needed."""
         context = self._context
         verdict = Verdict(*findings.split)
         messages = {"repeat": ". Also, ".join(findings.problems)} if findings.problems else {}
@@ -318,7 +319,10 @@ class LoopChecks:
         self.warn_once(messages)
 
     def _fix_split(self, *, has_failed: bool) -> str:
-        """Keep the result from following the number of workers, and return a clause that says how."""
+        """Stop the microbatches from changing with the number of workers.
+
+        The result is a clause for the warning, which tells the user how steps are split from now on.
+        """
         context = self._context
         if "split" in self._script.warn_only:
             return ""

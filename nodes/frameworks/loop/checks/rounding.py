@@ -36,13 +36,18 @@ Measure = Callable[..., Generator[Any, None, ProbeSummary]]
 PERTURBATIONS = range(1, 17)
 """The seeds of the perturbed probes. The largest of their differences counts as the noise."""
 PASS_FACTOR = 1.5
+"""A difference passes if it is at most this multiple of the noise."""
 FAIL_FACTOR = 3.0
-"""Between these two multiples of the noise, a difference is inconclusive."""
+"""A difference fails above this multiple of the noise. Down to `PASS_FACTOR`, it is inconclusive."""
 MIN_SAMPLES = 4
+"""The minimum number of perturbed probes before a check may fail early."""
 HOPELESS_FACTOR = 100.0
-"""After so many perturbed probes, a check gives up if the last layer is that far beyond its noise."""
+"""A check fails early if the last layer differs by more than this multiple of its noise."""
 MIN_NOISE_SHARE = 0.1
-"""A number has at least this share of a gradient's noise, since its samples may be small by chance."""
+"""The minimum noise of the norm and of the loss, as a fraction of the gradient's noise.
+
+The measured noise of a single number may be small by chance.
+"""
 MAX_HEAD_NOISE = 0.1
 """If even the last layer is noisier than this, agreement proves too little to pass."""
 FLOAT32_HEAD_NOISE = 1e-5

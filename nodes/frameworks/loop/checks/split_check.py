@@ -81,7 +81,9 @@ class SplitCheck:
             self.load_failure = Verdict(FAILED, str(error))
 
     def _choose_trials(self) -> list[list[Part]]:
-        """Return choices of some examples and their two halves; none if a microbatch is too small.
+        """Return the trials of the check. Each is a range of examples, followed by its two halves.
+
+        The list is empty if a microbatch is too small to be halved.
 
         The first halves meet where the batch is really cut, since sorted data differs most there. Two
         halves may have the same weight by chance, so the other choices are tried in a first check.
@@ -112,7 +114,7 @@ class SplitCheck:
     def measure_share(
         self, noise: float, rank: int, workers: int
     ) -> Generator[Any, None, list[str]]:
-        """Execute one worker's share of a first check's trials, and name those that have passed."""
+        """Run this worker's share of the trials in a loop's first check; return those that passed."""
         passed = []
         for number in range(rank, len(self._trials), workers):
             verdict = yield from self._run_trial(number, noise, is_first=True)
@@ -207,7 +209,11 @@ class SplitCheck:
         allowed: float,
         excuse: str,
     ) -> Generator[Any, None, Verdict]:
-        """Return the verdict on a difference. ``excuse`` is a harmless cause, if one is known."""
+        """Decide whether the ``error`` between the whole and its halves fails the check.
+
+        That takes further probes. ``excuse`` describes a harmless cause of the error, if one is
+        known.
+        """
         part = self._parts[0]
         examples = f"{part.stop - part.start} examples"
         if math.isinf(error):
@@ -263,7 +269,10 @@ class SplitCheck:
         return any(summarize(loaded, framework) != expected for loaded in loads)
 
     def _cut_whole(self) -> list[Any] | None:
-        """Return the halves as rows of the collated whole, or None if the body might reject those."""
+        """Return the two halves as slices of the collated whole, instead of collating each alone.
+
+        The result is None if the batch cannot be sliced, or if the script might reject the slices.
+        """
         whole, *halves = self._parts
         rows = split_batch(self._loaded[0], self._context.script.framework)
         if rows.count != whole.stop - whole.start:
@@ -281,7 +290,11 @@ class SplitCheck:
 
 
 def _error(whole: ProbeSummary, halves: Sequence[ProbeSummary]) -> float:
-    """Return the relative difference. Halves that cancel still have their own rounding errors."""
+    """Return the relative difference between the gradient of the whole and that of its halves.
+
+    The divisor is at least the smaller half's norm, because halves that cancel each other still have
+    rounding errors.
+    """
     return gradient_difference(whole, combine(halves, whole), min(half.norm for half in halves))
 
 

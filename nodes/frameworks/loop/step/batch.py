@@ -51,7 +51,7 @@ _PARTLY_NAN = (
 
 
 class _Record(NamedTuple):
-    """What all workers learn about a `Microbatch`. Its ``tree`` is from `Gradients.stop`."""
+    """The results of a `Microbatch` that all workers receive. ``tree`` is from `Gradients.stop`."""
 
     weight: float
     means: float
@@ -155,8 +155,9 @@ class Batch:
         history = context.phase.loops.setdefault(place, LoopHistory())
         checks = LoopChecks(self._body, place, history)
         yield from checks.run_if_due()
-        while not (yield from self._try_loop(place, count, history, checks)):
-            pass
+        is_done = False
+        while not is_done:
+            is_done = yield from self._try_loop(place, count, history, checks)
 
     def _try_loop(
         self, place: str, count: Count | None, history: LoopHistory, checks: LoopChecks
@@ -192,8 +193,7 @@ class Batch:
             context.splitter.note_statistics(are_used=normalizes)
             if normalizes and context.splitter.spans(self.sizes) != self._spans:
                 return False
-            counted = [record for record in records if record.calls] or records
-            weight = sum(record.weight for record in counted)
+            counted = _with_losses(records)
             unit = 0.0 if any(record.is_sum for record in records) else self.size * history.unit
             scale = factor_of([Weighting(unit, [record.weight for record in counted])], whole)
             has_overflow = self._has_mixed_overflow(total, records)
@@ -203,6 +203,26 @@ class Batch:
         finally:
             gradients.close()
             self._to_repeat.clear()
+        self._store_results(place, records, examples, history, checks)
+        return True
+
+    def _store_results(
+        self,
+        place: str,
+        records: Sequence[_Record],
+        examples: int,
+        history: LoopHistory,
+        checks: LoopChecks,
+    ) -> None:
+        """Set `outputs` and `metrics` from a finished loop's records, and update its history.
+
+        ``examples`` is the number of examples in those records. In DiLoCo, they are only this worker's.
+        """
+        context = self._context
+        rounds = self._rounds
+        whole = self._sum_factor
+        counted = _with_losses(records)
+        weight = sum(record.weight for record in counted)
         self.outputs = [context.outputs.decode(record.output) for record in records]
         loss = weighted_means(({"loss": r.means}, r.weight) for r in counted).get("loss", 0.0)
         if math.isnan(loss) and any(math.isfinite(record.means) for record in counted):
@@ -231,7 +251,6 @@ class Batch:
         else:
             for name, _ in logged:
                 self._metrics.setdefault(name, math.nan)  # all its weights were zero
-        return True
 
     def _needs_repeats(self, records: Sequence[_Record]) -> bool:
         """Return True if the step must be computed again, after the probes of `Body.repeat`.
@@ -258,7 +277,10 @@ class Batch:
         return not (self._is_finite(total) and all(all_finite(rows.ravel()) for _, rows in tables))
 
     def _backs_off(self, total: Total, records: Sequence[_Record]) -> bool:
-        """Lower the loss scale and return True, if that may cure a `_has_mixed_overflow`."""
+        """Halve the loss scale if that may cure an overflow, and return True if it was halved.
+
+        This applies only if some workers have no loss scaler; see `_has_mixed_overflow`.
+        """
         return (
             self._has_mixed_overflow(total, records)
             and all(math.isfinite(record.means + record.sums) for record in records)
@@ -279,22 +301,7 @@ class Batch:
         label = f"step {self._step} at {place}, on the batch {self._examples.checksum % 16**8:08x}"
         stream = f"{len(script.progress.phases)} {place} {context.passes}"
         for _ in range(MAX_TRIES):
-            if self._rounds:
-                collective = LocalGroup().begin(label, len(own), gradients.sizes)
-            elif context.steps_alone:
-                collective = _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
-            else:
-                compared = self._examples if self._compares_content else None
-                note = encode(note_examples(context, compared), script.framework)
-                collective = script.group.begin(
-                    label,
-                    parts,
-                    gradients.sizes,
-                    note,
-                    stream,
-                    gradients.dtypes,
-                    gradients.statistics,
-                )
+            collective = self._begin_sum(label, stream, parts, own, gradients)
             total = yield from self._compute(collective, history, parts, own, gradients)
             if len(set(total.workers.values())) > 1:
                 notes = {name: decode(one, script.framework) for name, one in total.workers.items()}
@@ -311,11 +318,26 @@ class Batch:
                 history.sends_early = False
             elif context.steps_alone or gradients.expects_overflow or self._is_finite(total):
                 return total, records
-            elif (
-                alone := (yield from self._diagnose(label, history, parts, gradients))
-            ) is not None:
-                return alone, records
+            else:
+                alone = yield from self._diagnose(label, history, parts, gradients)
+                if alone is not None:
+                    return alone, records
         raise NotReady(f"the gradient of step {self._step} is not finite in {MAX_TRIES} tries")
+
+    def _begin_sum(
+        self, label: str, stream: str, parts: int, own: Sequence[int], gradients: Gradients
+    ) -> Collective:
+        """Begin the collective that adds up the gradients. In DiLoCo, it is local to this worker."""
+        script = self._script
+        if self._rounds:
+            return LocalGroup().begin(label, len(own), gradients.sizes)
+        if self._context.steps_alone:
+            return _OnDevice(script.group.begin(label, parts, ()), len(gradients.sizes))
+        compared = self._examples if self._compares_content else None
+        note = encode(note_examples(self._context, compared), script.framework)
+        return script.group.begin(
+            label, parts, gradients.sizes, note, stream, gradients.dtypes, gradients.statistics
+        )
 
     def _diagnose(
         self, label: str, history: LoopHistory, parts: int, gradients: Gradients
@@ -353,7 +375,8 @@ class Batch:
         context = self._context
         framework = self._script.framework
         expected_calls = history.calls if history.sends_early else 0
-        while not isinstance(work := next_work(collective), Total):
+        work = next_work(collective)
+        while not isinstance(work, Total):
             pieces = [
                 context.splitter.pieces_to_compute(self._step, self._spans[i], self.sizes)
                 for i in indices[work.start : work.stop]
@@ -394,6 +417,7 @@ class Batch:
                         self._to_repeat.append(part)
                 notes.append(encode(records, framework))
             collective.finish(notes, pieces[-1][-1].stop - pieces[0][0].start)
+            work = next_work(collective)
         return work
 
     def load(self, part: Part) -> Any:
@@ -406,7 +430,8 @@ class Batch:
         framework = self._script.framework
         group = LocalGroup() if self._rounds else self._script.group
         collective = group.begin(f"the count of step {self._step}", len(self._spans), ())
-        while not isinstance(work := next_work(collective), Total):
+        work = next_work(collective)
+        while not isinstance(work, Total):
             notes = []
             for span in self._spans[work.start : work.stop]:
                 pieces = context.splitter.pieces(self._step, span, self.sizes)
@@ -416,6 +441,7 @@ class Batch:
                 ]
                 notes.append(encode(own, framework))
             collective.finish(notes, 0)
+            work = next_work(collective)
         rows: list[list[Sequence[float]]] = [[] for _ in self.sizes]
         for note in work.parts:
             for batch, numbers in decode(note, framework):
@@ -424,7 +450,10 @@ class Batch:
 
 
 class _OnDevice:
-    """The `Collective` of a sole worker. The group learns about the work, but gets no arrays."""
+    """A `Collective` for a worker that trains alone, which keeps the gradients on their device.
+
+    The wrapped collective still assigns the work and learns of its completion, but gets no arrays.
+    """
 
     def __init__(self, collective: Collective, arrays: int) -> None:
         self._collective = collective
@@ -444,6 +473,11 @@ class _OnDevice:
 
     def finish(self, parts: Sequence[bytes], examples: int) -> None:
         self._collective.finish(parts, examples)
+
+
+def _with_losses(records: Sequence[_Record]) -> Sequence[_Record]:
+    """Return the records of the microbatches that had a loss, or all records if none had one."""
+    return [record for record in records if record.calls] or records
 
 
 def _record(done: Microbatch, tree: Any, output: bytes) -> tuple[Any, ...]:

@@ -93,7 +93,7 @@ class StepContext:
         return summary
 
     def report(self, metrics: dict[str, float]) -> None:
-        """Add metrics to the step's summary. Without one, report them as a validation's results."""
+        """Add metrics to the current step's summary or, if it has none, report them as a validation."""
         if not self.script.is_catching_up:  # or skipped steps would make validations look repeated
             self.logged.add(metrics)
         if self._summary is None:

@@ -11,7 +11,7 @@ from paramserver.base import join_first, unused_name
 log = logging.getLogger(__name__)
 
 ROUNDING = 1e-6
-"""The relative difference up to which two values are one, such as a loss and its float32 tensor."""
+"""The relative difference up to which two logged values count as equal, as after a cast to float32."""
 
 
 class LoggedMetrics:

@@ -17,7 +17,7 @@ from paramserver.base import Span, pluralize
 from paramserver.config import BATCH_NORM_EXAMPLES
 
 CAUTIOUS_PIECES = 8
-"""A piece is cut into this many in the rest of a step in which another worker has run out of memory."""
+"""The factor by which pieces shrink for the rest of a step after another worker ran out of memory."""
 MAX_MEMORY_USE = 0.7
 """Pieces grow only as far as they are expected to leave the use of memory below this fraction."""
 STATISTICS_STEPS = 32
@@ -102,7 +102,7 @@ class StepSplitter:
 
     @property
     def _enough_examples(self) -> int:
-        """The fewest examples in a microbatch, unless the batch or the memory has no room for them."""
+        """The preferred minimum size of a microbatch, which is larger with batch normalization."""
         if self._normalizes and not self.is_fixed and self._script.rehearsal is None:
             return BATCH_NORM_EXAMPLES
         return self.min_examples
@@ -126,7 +126,7 @@ class StepSplitter:
         return sum(max(count // self._enough_examples, 1) for count in counts)
 
     def advice(self, counts: Sequence[int]) -> dict[str, str]:
-        """Return by topic what the user should know about the batch statistics of a full step."""
+        """Return warnings about batch normalization with batches of these sizes, keyed by topic."""
         self._largest_step = max(self._largest_step, sum(counts))
         is_short = sum(counts) < self._largest_step
         if not self._normalizes or is_short or self._script.rehearsal is not None:
@@ -219,7 +219,7 @@ class StepSplitter:
 
     @property
     def _may_use_found_size(self) -> bool:
-        """True unless the pieces' size may affect the result.
+        """True if a size limit from running out of memory may apply without changing the result.
 
         A loop's first check precedes its first microbatch, so only probes use a size on trust. For
         example, a probe of 16 examples does not fit, and the next process checks the loop with 8. If
@@ -231,7 +231,7 @@ class StepSplitter:
 
     @property
     def _may_shrink(self) -> bool:
-        """True if the pieces may get smaller. After a late finding of the split check, they stay."""
+        """True if the pieces may get smaller, which a split check that has fixed them rules out."""
         return self._may_use_found_size and not self._checked_microbatches
 
     def pieces_to_compute(self, step: int, span: Span, counts: Sequence[int]) -> list[Part]:
@@ -274,14 +274,18 @@ class StepSplitter:
 
     @contextlib.contextmanager
     def allocating(self, examples: int) -> Iterator[None]:
-        """Put a lack of memory in the block down to a microbatch of this size. Blocks do not nest."""
+        """Attribute any out-of-memory error in the block to a microbatch of this size. Do not nest."""
         memory = self._script.memory
         memory.diagnose = partial(self._diagnose, examples, self._script.progress.steps)
         yield
         memory.diagnose = None  # not after an exception, for which the note is meant
 
     def _diagnose(self, examples: int, step: int) -> Shortage:
-        """Halve a microbatch that did not fit, or else name the setting that helps."""
+        """Describe a microbatch that has run out of memory.
+
+        If the worker may retry with half as many examples, the result has that limit. Otherwise its
+        message tells the user what to change.
+        """
         script = self._script
         problem = f"out of memory in step {step} with {pluralize(examples, 'example')} at a time"
         if examples < 2 * self.min_examples:
@@ -303,7 +307,7 @@ class StepSplitter:
         return Shortage(f"{problem}{self._advise(setting)}")
 
     def _advise(self, setting: str) -> str:
-        """Return the end of a sentence that says why the pieces keep their size, and what to do."""
+        """Return the end of an out-of-memory message: why there is no retry, and what to change."""
         if self.keeps_batches_whole:
             return ", and each batch must stay whole: lower the batch size, and accumulate more batches"
         if self.is_fixed:

@@ -45,7 +45,8 @@ class SubtreeAccumulator:
         ``array`` is float32 or has its total's type, and may be overwritten. None stands for zeros.
         """
         stack = self._stacks[index]
-        added = self._added[index] = self._added[index] + 1
+        added = self._added[index] + 1
+        self._added[index] = added
         is_last = added == self._microbatches
         carries = (added & -added).bit_length() - 1  # the number of trailing zero bits
         merges = len(stack) if is_last else carries
@@ -238,7 +239,8 @@ class Microbatch:
 
 def checked_weight(weight: Any) -> float:
     """Return the weight of a loss or a metric as a number, or raise `UserError` if it is invalid."""
-    if not 0 <= (value := float(weight)) < math.inf:
+    value = float(weight)
+    if not 0 <= value < math.inf:
         raise UserError(f"weight= must be finite and at least 0, not {value}")
     return value
 

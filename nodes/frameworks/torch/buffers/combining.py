@@ -82,7 +82,7 @@ class Buffers:
         }
 
     def warn_of_partial_counts(self, keys: Sequence[str], where: str, remedy: str) -> None:
-        """Warn once for each ``where`` that some `counters` are not added up over the workers."""
+        """Warn that the counters ``keys`` cover only one worker's examples, once for each ``where``."""
         if keys and where not in self._warned:
             self._warned.add(where)
             log.warning(

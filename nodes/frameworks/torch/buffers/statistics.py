@@ -54,7 +54,10 @@ class RunningStatistics:
             internals.copy_each(tensors, vector.split([len(tensor) for tensor in tensors]))
 
     def take_changes(self, microbatch: Microbatch) -> tuple[Any, Any]:
-        """Undo a microbatch's changes; return its term of their sum or None, and a tree for `apply`."""
+        """Undo a microbatch's changes to the statistics, and return them in two parts.
+
+        The first is a vector to be summed over the microbatches, or None. The second is for `apply`.
+        """
         microbatch.normalizes = any(m.training or m.running_mean is None for m in self._batch_norms)
         if not self._layers:
             return None, (None, [])
@@ -77,7 +80,7 @@ class RunningStatistics:
         return self._before[-1].cpu().numpy()
 
     def _decay(self, calls: Any) -> Any:
-        """Return how much of each layer's statistics outlasts its ``calls``; NaN without a momentum."""
+        """Return the factor by which ``calls`` decay each layer's statistics; NaN without momentum."""
         momenta = np.array([np.nan if m.momentum is None else m.momentum for m in self._layers])
         uncounted = np.array([not internals.is_batch_norm(m) for m in self._layers])
         return (1 - momenta) ** (calls + uncounted)

@@ -31,14 +31,18 @@ log = logging.getLogger(__name__)
 MAX_CHANGING_ELEMENTS = 1 << 22
 """A larger buffer is not copied, so it must not change in the loop over microbatches."""
 MAX_COUNTER_ELEMENTS = 1 << 19
-"""That limit for a buffer that is not persistent. A vocabulary fits, but most causal masks do not."""
+"""Replaces `MAX_CHANGING_ELEMENTS` for a buffer that is not persistent.
+
+A counter for each token of a vocabulary fits, but most causal masks do not.
+"""
 SMALL_ELEMENTS = 1024
+"""The number of elements up to which a buffer's values are still compared after `EARLY_LOOPS`."""
 EARLY_LOOPS = 4
-"""After so many loops, the values of a buffer that seems constant are compared only if it is small."""
+"""The number of initial loops in which a large buffer's values are compared to detect changes."""
 MAX_REWRITES = 2
 """A cache that gets other values of the same shape more often than this causes a warning."""
 MAX_INCREASES = 2
-"""So does other state that all microbatches increase alike more often than this, and never decrease."""
+"""How often all microbatches may increase a buffer alike before a warning says it may be a counter."""
 NOISE = 1e-5
 """The relative difference between two repeats that a GPU's order of summation can explain."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -178,7 +182,9 @@ class BufferWatch:
         self._loops += 1
 
     def observe(self, microbatch: Microbatch, *, has_changed: bool) -> None:
-        """Learn from a microbatch what a buffer that is not combined is, or ask for its repeats.
+        """After a microbatch, work out whether this buffer is a cache, a counter or other state.
+
+        The first change requests repeats of the microbatch, and the last repeat decides.
 
         If the buffer is combined from now on, `undo` takes it back to before its first change.
         """
@@ -230,7 +236,10 @@ class BufferWatch:
             )
 
     def _count_rewrite(self) -> None:
-        """Warn of a running maximum or a latest value, which a repeat cannot tell from a cache."""
+        """Count a change to a buffer that was classified as a cache, and warn after `MAX_REWRITES`.
+
+        Such a buffer may really be a running maximum or a latest value, which repeats cannot reveal.
+        """
         if not _is_alike(self.tensor, self.values):
             return
         self._rewrites += 1

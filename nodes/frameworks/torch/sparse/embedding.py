@@ -168,9 +168,11 @@ class RowModule(torch.nn.Module):
         distinct, positions = torch.unique(ids.long(), return_inverse=True)
         distinct = distinct.cpu()
         padding = None
-        if self.padding_idx is not None and (is_padding := distinct == self.padding_idx).any():
-            distinct = distinct[~is_padding]
-            padding = int(is_padding.nonzero())
+        if self.padding_idx is not None:
+            is_padding = distinct == self.padding_idx
+            if is_padding.any():
+                distinct = distinct[~is_padding]
+                padding = int(is_padding.nonzero())
         lookup = self.source.read(distinct.numpy(), self)
         rows = _Rows.apply(self.anchor, *lookup)
         if padding is not None:

@@ -321,7 +321,10 @@ def _is_data(value: Any, depth: int = 0) -> bool:
 
 
 def _signature(module: Any) -> str:
-    """Describe what cannot be loaded: a module's class, and the hooks that the loop has given it."""
+    """Return a module's class name and the number of hooks that the training loop has added.
+
+    Neither can be loaded from a saved state, so they can only be compared.
+    """
     hooks = internals.hooks_of(module)
     count = sum(key >= TORCH.first_hook and is_user_defined(hook) for key, hook in hooks)
     name = type(module).__name__

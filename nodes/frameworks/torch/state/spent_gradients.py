@@ -24,8 +24,9 @@ from nodes.frameworks.torch import internals
 from paramserver.errors import UserError
 
 TRIAL_STEPS = 2
+"""The number of initial boundaries within a loop over steps at which gradients are always saved."""
 TRIAL_EPOCHS = 1
-"""Gradients are saved at so many boundaries within a loop over steps, and at so many outside one."""
+"""The number of initial boundaries outside a loop over steps at which gradients are always saved."""
 _CONVERSIONS = frozenset({"to", "cpu", "cuda", "float", "half", "bfloat16", "double"})
 """What moving a model does to its gradients. The results are watched too."""
 

@@ -55,7 +55,10 @@ def has_parts(value: Any) -> bool:
 
 
 def capture_subclass(tensor: Any, is_data: Callable[[Any], bool]) -> dict[str, Any]:
-    """Return the parts of a subclass. Unless it is a wrapper, only attributes with data count."""
+    """Return the inner tensors of a tensor subclass, and its class and other attributes.
+
+    Unless the subclass is a wrapper, only the attributes for which ``is_data`` is true are included.
+    """
     attributes = _attributes(tensor)
     if not is_wrapper(tensor):
         attributes = {key: value for key, value in attributes.items() if is_data(value)}
@@ -71,7 +74,10 @@ def capture_subclass(tensor: Any, is_data: Callable[[Any], bool]) -> dict[str, A
 
 
 def restore_subclass(tree: Any, into: Any) -> Any:
-    """Return ``into`` if it was loaded in place, else a new tensor, or None without a class."""
+    """Rebuild a tensor from the result of `capture_subclass`, reusing ``into`` if possible.
+
+    The result is None if the tensor's class is not imported, or cannot be rebuilt.
+    """
     inner = dict(tree)
     local = inner.pop(LOCAL)
     elements = inner.pop(ELEMENTS, None)
