@@ -46,7 +46,7 @@ WAKE_SIZE = 1 << 16
 class ClusterGroup:
     """The `Group` of a worker in a cluster, which forwards the script's calls to the peer's thread.
 
-    It also implements `MemberCollective`, for the collective that is in progress.
+    It also implements `Collective`, for the collective that is in progress.
 
     Args:
         worker: The worker's peer, which has found its driver.

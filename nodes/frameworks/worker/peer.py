@@ -304,7 +304,8 @@ class WorkerPeer:
                 log.info("shutting down gracefully")
                 draining = True
                 tasks.append(group.create_task(self._drain(peer, ScriptEnd(self._leave_code))))
-            if not (shows_output := self._shows_output):
+            shows_output = self._shows_output
+            if not shows_output:
                 self.output.trim()
             news = shows_output and bool(self.output)
             if shows_output and not news:
@@ -314,14 +315,21 @@ class WorkerPeer:
             waiting = self._description is not None and not self._accepted.is_set()
             if woken or news or waiting or self._loop.time() >= due:
                 due = self._loop.time() + POLL_INTERVAL
-                if (await self._send(None)).end is not None:
+                directive = await self._send(None)
+                if directive.end is not None:
                     return
             if not (shows_output and len(self.output) > MAX_LINES):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(REPORT_INTERVAL):
                         await self._wake.wait()
-        while self._shows_output and self.output and (await self._send(None)).end is None:
-            pass
+        await self._sign_off()
+
+    async def _sign_off(self) -> None:
+        """Send the remaining output and the last report, and decide whether the script restarts."""
+        while self._shows_output and self.output:
+            directive = await self._send(None)
+            if directive.end is not None:
+                break
         if self._member is not None and self._end is not None:
             # An exception right after a loop must not lose the checkpoint with which that loop ended.
             await self._member.finish_upload()
