@@ -33,17 +33,17 @@ PATIENCE = 10
 class Vacancy:
     """The state of a script's run that has lost its main worker and is waiting for a new one.
 
-    It is kept until the new main worker, the successor, is confirmed.
+    It is kept until the new main worker is confirmed.
 
     Attributes:
-        since: The time at which the wait for the next successor began.
-        lost_successors: The number of successors that were lost before they were confirmed.
+        since: The time at which the wait for the next replacement began.
+        lost_replacements: The number of replacements that were lost before they were confirmed.
         restarting: The member that was asked to restart.
-        is_given_up: True if the run is stopping, so that no successor is sought.
+        is_given_up: True if the run is stopping, so that no replacement is sought.
     """
 
     since: float
-    lost_successors: int = 0
+    lost_replacements: int = 0
     restarting: Peer | None = None
     is_given_up: bool = False
 
@@ -53,14 +53,14 @@ class Handover:
     """The move of the main role from a spare to a worker that starts its script again to take it.
 
     Attributes:
-        predecessor: The spare, which stays a member until the successor is confirmed.
-        successor: The successor's name.
-        since: The time at which the successor was told to start again.
+        old_main: The spare, which stays a member until the new main worker is confirmed.
+        new_main: The name of the new main worker.
+        since: The time at which that worker was told to start again.
         heard_at: The time of its last heartbeat while it starts.
     """
 
-    predecessor: Peer
-    successor: str
+    old_main: Peer
+    new_main: str
     since: float
     heard_at: float
 
@@ -71,12 +71,12 @@ class WorkerGroup:
 
     Attributes:
         plan: The newest plan; None until the first worker has been chosen.
-        starts: The *members*, which are the members that have been given a state to start from, each
-            with the plan under which it starts. The other members are *newcomers*.
+        starts: The members that have been given a state to start from, each with the plan under which
+            it starts. The plan's other workers are `awaiting_state`.
         progress: The last report of each active worker, without its records.
         published: The plan for whose newcomers the source has published its state.
         published_at: The place at which it has saved that state.
-        newcomers: The members that are not confirmed yet, each with the place at which it has joined.
+        newcomers: The workers in ``starts`` that are not confirmed yet, with where each has joined.
         previews: What the workers outside the plan get ready from.
         deferred: The workers that enter the plan once the members hold at the start of an epoch.
         behind: The names of the workers that could not catch up within an epoch, until they join.
@@ -184,16 +184,16 @@ class WorkerGroup:
         """Return the workers for the next plan: the current members that are active, then new ones.
 
         The members wait for every worker in the plan, so a worker enters it only once it is ready.
-        There are two exceptions: the workers of an attempt that ``is_starting``, and the successor of
+        There are two exceptions: the workers of an attempt that ``is_starting``, and one that replaces
         a lost main worker. A worker that can join only at the start of an epoch is listed in `deferred`
-        until the others wait there. A spare enters only as such a successor.
+        until the others wait there. A spare enters only as such a replacement.
         """
         assert self.plan is not None
         members = [peer for peer in self.plan.members if peer in workers.active]
         deferred = []
         # The order of the members is the order in which they succeed a lost main worker.
         for peer in sorted(self.outside, key=lambda one: workers.active[one].is_tunneled):
-            if peer.name in workers.spares and not self._needs_successor(members):
+            if peer.name in workers.spares and not self._needs_new_main(members):
                 continue
             readiness = self._readiness(peer, members, is_starting=is_starting)
             if readiness is None:
@@ -214,10 +214,10 @@ class WorkerGroup:
     ) -> Readiness | None:
         """Return where a worker outside the plan may join ``members``, or None if it may not yet."""
         progress = self.progress[peer]
-        if self.handover is not None and peer.name != self.handover.successor:
+        if self.handover is not None and peer.name != self.handover.new_main:
             return None
         is_at_prepare = peer not in self.previews.assigned
-        if self._needs_successor(members):
+        if self._needs_new_main(members):
             # A worker with a preview has begun its set-up as an ordinary worker.
             if not is_at_prepare or progress.skipped_setup:
                 return None
@@ -226,11 +226,11 @@ class WorkerGroup:
             return "step"
         return progress.readiness
 
-    def _needs_successor(self, members: list[PeerId]) -> bool:
+    def _needs_new_main(self, members: list[PeerId]) -> bool:
         """Return True if none of ``members`` can be the main worker; see `choose_main`."""
         assert self.plan is not None
         if self.handover is not None:
-            return all(peer.name != self.handover.successor for peer in members)
+            return all(peer.name != self.handover.new_main for peer in members)
         if self.appointed is not None:
             return False
         return all(

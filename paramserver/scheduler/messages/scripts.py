@@ -27,12 +27,12 @@ class PlanSwitch(NamedTuple):
     Attributes:
         number: The generation of the first plan that has announced it.
         leaving: The spares among the members.
-        successor: The next main worker, if the current one is a spare.
+        new_main: The next main worker, if the current one is a spare.
     """
 
     number: Increment
     leaving: list[PeerId]
-    successor: PeerId | None
+    new_main: PeerId | None
 
 
 class MemberPlan(NamedTuple):

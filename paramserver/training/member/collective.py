@@ -95,6 +95,13 @@ class CollectiveCall(NamedTuple):
     role: RoleNote
     exact: int = 0
 
+    def describe(self) -> str:
+        """Return the label and the sizes, for the error that says that the members have diverged."""
+        arrays = f"{pluralize(len(self.sizes), 'array')} of {sum(self.sizes):,} numbers"
+        if set(self.dtypes) - {"float32"}:
+            arrays += f" in {'/'.join(sorted(set(self.dtypes)))}"
+        return f"{self.label[: MAX_LABEL_CHARS - 130]} ({pluralize(self.parts, 'part')}, {arrays})"
+
     def payload(self, spec: ScriptRunSpec, *, is_compressible: bool) -> int:
         """Return about how many bytes the total of the arrays would have on the network."""
         lossy = spec.compression
@@ -130,7 +137,7 @@ class MemberCollective:
     A worker that is alone uses no reducer: its result consists of the arrays that it has sent.
 
     Args:
-        session: The worker.
+        session: This worker's link to its scheduler.
         plan: The plan that the workers have adopted.
         call: What the workers compute.
         buffer: Receives the totals. It may be that of ``previous``; see `paramserver.shard.reducer`.
@@ -228,6 +235,7 @@ class MemberCollective:
         return self._subtree
 
     def _unassigned(self) -> Span | None:
+        """Return the next subtree of parts that this worker has to compute, or None if none is left."""
         own = parts_of(self._rank, self._shares, self._live, self._call.parts)
         return first_subtree((part for part in own if part not in self._computed), self._call.parts)
 
@@ -266,10 +274,16 @@ class MemberCollective:
     def _body(self, chunk: int) -> Body:
         """Return the current subtree's sum of a chunk whose arrays have all been sent."""
         dtype = self._layout.chunk_types[chunk]
-        pieces = [(self._arrays[i], a, b) for i, a, b in self._layout.pieces[chunk]]
-        if all(one is None for one, _, _ in pieces):
+        pieces = self._layout.pieces[chunk]
+        if all(self._arrays[index] is None for index, _, _ in pieces):
             return []
-        views = [_zeros(dtype)[: b - a] if one is None else one[a:b] for one, a, b in pieces]
+        views: list[Elements] = []
+        for index, start, stop in pieces:
+            array = self._arrays[index]
+            if array is None:
+                views.append(_zeros(dtype)[: stop - start])
+            else:
+                views.append(array[start:stop])
         if self._codec_of(chunk):  # a retry must not use the residual again
             return cache(partial(self._encode, chunk, views))
         if len({view.itemsize for view in views}) > 1:
@@ -277,13 +291,14 @@ class MemberCollective:
         return [bytes_of(view) for view in views]
 
     def _codec_of(self, chunk: int) -> Codec | None:
-        """Return the codec of a chunk, or None if it travels as it is."""
+        """Return the codec of a chunk, or None if the chunk is not compressed."""
         if not chunk:
             return None
         array, _, _ = self._layout.pieces[chunk][0]
         return self._codec if array < len(self._call.sizes) - self._call.exact else None
 
     def _encode(self, chunk: int, views: list[Elements]) -> list[Buffer]:
+        """Compress a chunk, and keep the error of that in the residual."""
         assert self._codec is not None and self._residual is not None  # noqa: PT018
         span = self._layout.chunks[chunk]
         values = np.concatenate([widen(view) for view in views])
@@ -366,6 +381,7 @@ class MemberCollective:
             self._upload_sums(chunk, self._sent.get(chunk, ()))
 
     def _ref(self, chunk: int) -> ChunkRef:
+        """Return the reference by which a request names a chunk to its reducer."""
         run = self._session.spec.name
         size = len(self._layout.chunks[chunk])
         lossy = self._codec_of(chunk)
@@ -377,6 +393,7 @@ class MemberCollective:
         )
 
     def _contribute(self, chunk: int, body: Body) -> None:
+        """Queue the current subtree's sum of a chunk for sending, unless the total has arrived."""
         assert self._subtree is not None
         if chunk in self._window.held:
             return
@@ -404,6 +421,10 @@ class MemberCollective:
         self._uploads.append(self._session.spawn(upload()))
 
     async def _await_total(self, chunk: int) -> None:
+        """Check in to a chunk, and poll its reducer until the total arrives.
+
+        Chunk 0 has no array elements. It gathers the parts' bytes and each member's `CheckIn`.
+        """
         call = self._call
         session = self._session
         span = self._layout.chunks[chunk]
@@ -416,16 +437,9 @@ class MemberCollective:
         if codec:
             into = memoryview(bytearray(payload_size(codec, len(span))))
         if not chunk:
-            arrays = f"{pluralize(len(call.sizes), 'array')} of {sum(call.sizes):,} numbers"
-            if set(call.dtypes) - {"float32"}:
-                arrays += f" in {'/'.join(sorted(set(call.dtypes)))}"
-            label = (
-                f"{call.label[: MAX_LABEL_CHARS - 130]} ({pluralize(call.parts, 'part')}, {arrays})"
-            )
-        if not chunk and checks_in:
-            newer = session.latest if session.latest.generation > self._plan.generation else None
-            check_in = CheckIn(self._rank, call.note, newer, call.role, len(self._addresses))
-            body = [encode(check_in)[1]]
+            label = call.describe()
+            if checks_in:
+                body = self._check_in_body()
         # A large collective's window is its limit. A second one could keep out the first chunk.
         async with contextlib.nullcontext() if window.is_large else self._poll_slots:
             while True:
@@ -459,7 +473,16 @@ class MemberCollective:
                     raise BadMessage(f"a reducer's total has {reply.size} bytes, not {len(into)}")
                 into = memoryview(bytearray(reply.size))
 
+    def _check_in_body(self) -> list[Buffer]:
+        """Encode this worker's `CheckIn`, which tells the other members of any newer plan."""
+        latest = self._session.latest
+        newer = latest if latest.generation > self._plan.generation else None
+        call = self._call
+        check_in = CheckIn(self._rank, call.note, newer, call.role, len(self._addresses))
+        return [encode(check_in)[1]]
+
     def _received(self, chunk: int, total: Buffer) -> None:
+        """Store a chunk's total, and then request further chunks or complete the collective."""
         if self._previous is not None:  # a chunk has closed, so everybody has the earlier totals
             _cancel(self._previous._uploads)
             self._previous = None
@@ -486,9 +509,8 @@ class MemberCollective:
         window = self._window
         parts = self._call.parts
         if self._has_overflowed and self._residual is not None:
-            self._residual.fill(
-                0
-            )  # the script skips this step, whose finite values may be huge too
+            # The script skips this step, whose finite values may be huge too.
+            self._residual.fill(0)
         items = unframe(b"".join(window.held[0]))
         kind = encode(CheckIn(0, b""))[0]
         check_ins: list[CheckIn] = [decode(kind, one, max_size=len(one)) for one in items[parts:]]

@@ -46,6 +46,7 @@ class StepCosts:
 
     @property
     def _fixed(self) -> float:
+        """The median time that the recent steps have spent in the script's own code."""
         return max(median_low(one.fixed for one in self._recent), 0.0)
 
     def add_to(self, speed: Speed) -> Speed:

@@ -1,4 +1,8 @@
-"""Both sides of a join: the previews and cursors of the members, and the newcomer that follows them."""
+"""The protocol by which a newcomer catches up with the members, and then fetches their state.
+
+A *preview* is a saved state without its large tensors. It tells the newcomer where the script is, so
+that the newcomer can seek in its data while the members train on. The *cursor* is their position.
+"""
 
 from __future__ import annotations
 
@@ -58,10 +62,10 @@ class JoinProtocol:
     @property
     def must_wait_for_epoch(self) -> bool:
         """True if an earlier process of this worker has failed, or fallen behind, within an epoch."""
-        return self._session.standing.is_deferred or self._session.state.fell_behind
+        return self._session.join_status.is_deferred or self._session.state.fell_behind
 
     async def fetch_preview(self) -> Path | None:
-        """Return a newer preview, or None once `start` is set because the worker needs no preview."""
+        """Fetch a newer preview and return its file, or return None once `start` is set instead."""
         session = self._session
         failures = 0
         while True:
@@ -88,17 +92,19 @@ class JoinProtocol:
             return file
 
     def _new_preview(self) -> Preview | None:
+        """Return the preview that the scheduler has assigned, unless it was already fetched."""
         preview = self._session.state.preview
         if preview is None or preview.number <= self._last_fetched:
             return None
         return preview
 
     async def _fetch_start(self) -> None:
+        """Wait until the scheduler admits this worker, fetch its first state, and set `start`."""
         session = self._session
         await session.until(lambda: session.state.start)
         plan = session.state.start
         assert plan is not None
-        session.standing.joined_at = session.state.place
+        session.join_status.joined_at = session.state.place
         is_first_worker = plan.generation == 1
         key = None if is_first_worker else StateKey("admission", plan.generation)
         self.start = Start(plan, await self._fetch(key, plan))
@@ -146,7 +152,7 @@ class JoinProtocol:
         self._session.report_soon(lag=reason)
 
     async def start_again(self, reason: str, *, waits_for_epoch: bool) -> None:
-        """Give up the epoch that the script has opened, and raise `TryAgain`."""
+        """Leave the run and raise `TryAgain`, because this newcomer cannot join the current epoch."""
         error = TryAgain(f"{self._session.me.name} {reason}")
         await self.report_lag(reason)
         await self._session.say_goodbye(error, "behind" if waits_for_epoch else "left")
@@ -179,6 +185,7 @@ class JoinProtocol:
         session.spawn(offer())
 
     def _release_unused(self) -> None:
+        """Delete the previews that no newcomer needs any more."""
         if self._served and self._session.error is None:
             for number in sorted(self._served.difference(self._session.state.previews_in_use)):
                 self._served.remove(number)

@@ -101,9 +101,9 @@ def layout_of(
 
 
 def _cut(elements: Span, workers: int, hosts: int) -> list[Span]:
-    """Cut the elements of one type into chunks, of which ``hosts`` that take turns get equal shares.
+    """Cut the elements of one type into chunks that can be divided evenly among ``hosts``.
 
-    More chunks overlap the two directions better, and spread over more shards, but each costs two
+    More chunks overlap sending with receiving better, and spread over more shards, but each costs two
     requests. So their number grows with the square root of the size, within the limits on their size.
     No computation hides the round trip of the last chunks, so those are halved if they are large.
     """
@@ -126,7 +126,7 @@ def addresses_by_host(reducers: Iterable[Member]) -> list[list[str]]:
 
 
 def reducer_of(turn: int, hosts: Sequence[Sequence[str]]) -> str:
-    """Return the address that adds a chunk. The hosts take turns, and so do the reducers of each."""
+    """Return the address of a chunk's reducer, chosen round-robin by host and then within the host."""
     addresses = hosts[turn % len(hosts)]
     return addresses[turn // len(hosts) % len(addresses)]
 
@@ -140,7 +140,9 @@ def merged_shares(shares: Sequence[int], initial: int) -> list[int]:
     then depends on the shares, so a run merges only if it has left its ``initial`` number of
     microbatches.
     """
-    return [share for share in shares if share] if sum(shares) != initial else []
+    if sum(shares) == initial:
+        return []
+    return [share for share in shares if share]
 
 
 def parts_of(rank: int, shares: Sequence[int], live: Sequence[int], parts: int) -> list[int]:

@@ -1,4 +1,4 @@
-"""A member's part in keeping the main worker's work from being dropped."""
+"""Tracks whether the main worker has completed the code that the other members have skipped."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ class MainRole:
         self.is_at_step_start = False
 
     def request_meetings(self) -> None:
-        """Ask the workers to meet after each step, unless the run prefers speed."""
-        self._session.standing.has_main_code = True
+        """Ask for a barrier after each step. The setting ``wait_for_main=false`` turns that off."""
+        self._session.join_status.has_main_code = True
         self._wants_meetings = self._session.spec.waits_for_main
 
     def note_code(self, *, has_variables: bool = False) -> None:
@@ -44,8 +44,8 @@ class MainRole:
 
         ``has_variables`` says that the other workers need the variables that this code may change.
         """
-        self._session.standing.has_main_code = True
-        # Without a meeting, the others would pass this code before they learn of a loss.
+        self._session.join_status.has_main_code = True
+        # Without a barrier, the others would pass this code before they learn of a loss.
         if self.is_at_step_start:
             self.request_meetings()
         if not self._session.acts_as_main:
@@ -70,14 +70,18 @@ class MainRole:
         self._skipped.check_in()
         is_main = self._session.acts_as_main
         announces = is_main and leaving and self.meets
-        returned_before = self._returned_before if self._session.standing.has_main_code else None
-        if self._has_returned_all:
-            returned_before = None
-            self._has_returned_all = False
+        returned_before = None
+        if self._session.join_status.has_main_code and not self._has_returned_all:
+            returned_before = self._returned_before
+        self._has_returned_all = False
         return RoleNote(is_main, returned_before, announces, self._wants_meetings)
 
     def receive(self, notes: Mapping[PeerId, RoleNote], main: PeerId | None) -> None:
-        """Take in the notes of a finished collective, after which ``main`` has the role."""
+        """Process the members' notes from a finished collective.
+
+        ``main`` is the main worker from now on. If the previous one has not taken part in the
+        collective, the code that it may not have completed is reported as a gap.
+        """
         skipped = self._skipped
         self.meets = any(note.wants_meetings for note in notes.values())
         self.is_leaving = any(note.is_leaving for note in notes.values())
@@ -100,13 +104,15 @@ class MainRole:
         self._follow(plan.main)
 
     def _follow(self, main: PeerId | None) -> None:
+        """Record who the main worker is. After a change, the old one's incomplete code is a gap."""
         if main != self._skipped.main:
             self.give_up()
             self._skipped.main = main
 
     def give_up(self) -> None:
         """Report all skipped code as gaps, unless it is known to be complete."""
-        if (step := self._session.latest.main_left_at) is not None:
+        step = self._session.latest.main_left_at
+        if step is not None:
             self._skipped.complete(step)
         self._skipped.give_up()
         self._report()

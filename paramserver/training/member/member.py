@@ -78,9 +78,9 @@ class ScriptMember:
         start: The state to continue from, or None to start at the script's top. The script must go to
             the boundary at which the state was saved, and continue as if `boundary` had returned there.
             If `has_preview` is true, it is only a preview, and `await_state` returns the state.
-        joins: Fetches and offers previews.
+        joins: Fetches this worker's first state, and offers previews to newcomers.
         is_at_end: True once the script has called `end`.
-        main_role: Keeps account of the code that only the main worker runs.
+        main_role: Tracks the code that only the main worker runs.
     """
 
     def __init__(
@@ -97,7 +97,8 @@ class ScriptMember:
         self.is_at_end = False
         self._session = session
         self._store = store
-        self._plan = self._offered = plan  # the adopted plan, and the one for the next boundary
+        self._plan = plan  # the adopted plan
+        self._offered = plan  # the plan to adopt at the next boundary
         self.main_role = MainRole(session, plan)
         self._count = 0  # the collectives under the adopted plan
         self._current: MemberCollective | None = None
@@ -107,8 +108,7 @@ class ScriptMember:
         self._purpose = _Purpose()
         self._leaving = False
         self._publishing: asyncio.Task[None] | None = None
-        # the last requested checkpoint that was saved
-        self._checkpoint = 0
+        self._checkpoint = 0  # the number of the last requested checkpoint that was saved
         self._retry_at = 0.0
         self._is_admitting = False  # from a boundary that admits workers until the next collective
         self._declined = 0  # the generation of the last plan whose request to restart was declined
@@ -123,13 +123,13 @@ class ScriptMember:
             self._enter(joins.start)
 
     def _enter(self, start: Start) -> None:
-        """Take part under the plan that has admitted this worker."""
+        """Adopt the plan that has admitted this worker, and the state from which it starts."""
         session = self._session
         self.start = start.file
         self._plan = start.plan
         self._offered = start.plan
         self.main_role = MainRole(session, start.plan)
-        if session.standing.skipped_setup:
+        if session.join_status.skipped_setup:
             self.main_role.request_meetings()
         session.has_preview = False
         session.generation = start.plan.generation
@@ -140,11 +140,15 @@ class ScriptMember:
 
     @property
     def has_preview(self) -> bool:
-        """True while this worker gets ready. It must not pass boundaries or begin collectives."""
+        """True while this newcomer catches up, and may call neither `boundary` nor `begin`."""
         return self._session.has_preview
 
     async def await_state(self, readiness: Readiness, known: Cursor | None) -> Path | None:
-        """Ask to be admitted, and return the members' state, or None once they are past ``known``."""
+        """Ask to be admitted to the run, and return the file with the members' state.
+
+        The result is None if the members move on from the position ``known`` first. The caller then
+        catches up with them, and asks again.
+        """
         await self.joins.await_start(readiness, known)
         if self.joins.start is None:
             return None
@@ -153,7 +157,7 @@ class ScriptMember:
 
     @cached_property
     def rows(self) -> MemberRows:
-        """The access to the sparse tables, which only a script that has some may use."""
+        """The client of the run's sparse tables. Use it only if the script has such tables."""
         return MemberRows(self._session)
 
     @property
@@ -213,12 +217,15 @@ class ScriptMember:
 
     @property
     def out_of_memory_at(self) -> int | None:
-        """See `MemberPlan`. The value is that of the newest plan that this worker knows."""
+        """The last step in which a member ran out of memory, according to the newest plan."""
         return self._session.latest.out_of_memory_at
 
     def _shares(self, parts: int) -> Sequence[int]:
+        """Return the proportions in which the members divide a collective with this many parts."""
         shares = self._plan.shares
-        return [min(share, 1) for share in shares] if parts == len(self.merged) else shares
+        if parts == len(self.merged):
+            return [min(share, 1) for share in shares]
+        return shares
 
     def share(self, parts: int) -> Sequence[int]:
         """Return the indices of the parts that this worker would get in a collective of ``parts``.
@@ -234,8 +241,8 @@ class ScriptMember:
 
         Call this after a step in which its results have agreed with those of the older workers.
         """
-        if not self._session.standing.is_confirmed:
-            self._session.standing.confirm()
+        if not self._session.join_status.is_confirmed:
+            self._session.join_status.confirm()
             self._session.report_soon()
 
     def require_main_setup(self) -> None:
@@ -245,15 +252,15 @@ class ScriptMember:
         worker, it has skipped that code, and so cannot become the main worker without a restart.
         """
         self.main_role.request_meetings()
-        standing = self._session.standing
-        if not (self.is_main or standing.skipped_setup):
-            standing.skipped_setup = True
+        join_status = self._session.join_status
+        if not (self.is_main or join_status.skipped_setup):
+            join_status.skipped_setup = True
             self._session.report_soon()
 
     async def withdraw(self, reason: str, *, differs: bool) -> None:
         """Leave the run without failing it, if the script's error may be caused by having joined late.
 
-        Otherwise this method does nothing. Afterward, `Standing.rejection` says whether the worker
+        Otherwise this method does nothing. Afterward, `JoinStatus.rejection` says whether the worker
         should try to join again or exit.
 
         Args:
@@ -302,65 +309,74 @@ class ScriptMember:
 
     @property
     def must_switch(self) -> bool:
-        """True if the workers must call `switch` before a boundary. All of them agree on it."""
+        """True if the plan removes spares, so that all members must call `switch` before a boundary."""
         return self._plan.switch is not None
 
     @property
     def restarts_in_switch(self) -> bool:
-        """True if that switch would make this worker start its script again."""
+        """True if this worker must restart its script in the switch that the plan announces."""
         switch = self._plan.switch
         assert switch is not None
-        if self.me == switch.successor:
-            return self._session.standing.skipped_setup
+        if self.me == switch.new_main:
+            return self._session.join_status.skipped_setup
         return self.me in switch.leaving
 
     async def switch(self, obstacle: str | None) -> None:
-        """Wait while the scheduler takes the spares out. This raises `TryAgain` in each of those.
+        """Wait while the scheduler removes the spares from the plan. A spare gets `TryAgain`.
 
-        If the main worker `restarts_in_switch`, it must have returned its files. ``obstacle`` says why
-        this worker must not restart.
+        A main worker for which `restarts_in_switch` is true must send its files to the driver first.
+        If this worker cannot restart safely, pass the reason as ``obstacle``, and it stays in the
+        run.
         """
         session = self._session
         switch = self._plan.switch
         assert switch is not None
-        if switch.successor is not None:
+        if switch.new_main is not None:
             await self._flush_as_source()
         if self.restarts_in_switch:
             self.main_role.note_all_files_returned()
-        await self._meet("the start of a switch")  # which shows that the main worker leaves no gap
+        # This barrier tells the other members that the main worker has completed its code.
+        await self._barrier("the start of a switch")
         session.switch = switch.number
         session.switch_obstacle = obstacle
         session.set_activity("waiting")
         session.report_soon()
         await session.until(lambda: session.latest.switch != switch)
-        await self._meet("the end of a switch")  # so that all adopt its result at this boundary
+        # This one makes all members adopt the resulting plan at the same boundary.
+        await self._barrier("the end of a switch")
 
     async def _settle_plan(self, place: Place) -> Outcome | None:
-        """Wait until the agreed plan may be adopted here, or return how this worker must end here.
+        """Wait at a boundary until the members have agreed on a plan that lets them continue.
 
-        Each wait ends with an empty collective, in which the workers agree on a newer plan. Whether
-        they wait depends only on the agreed plan, so they all make the same number of collectives.
+        Each wait ends with a barrier, in which the members agree on a newer plan. Whether they wait
+        depends only on the agreed plan, so they all make the same number of collectives.
+
+        The result is None if this worker continues, and otherwise the outcome with which it must
+        exit.
         """
         # The code after a loop needs a main worker, so the workers make sure that it is still there.
-        must_meet = place == "loop_end"
+        needs_barrier = place == "loop_end"
         has_flushed = False
-        while (outcome := self._departure(place)) is None:
+        while True:
+            outcome = self._exit_outcome(place)
+            if outcome is not None:
+                return outcome
             plan = self._agreed_plan()
-            must_meet |= self.main_role.is_leaving and place != "epoch_start"
+            needs_barrier |= self.main_role.is_leaving and place != "epoch_start"
             if plan.holds_at(place):
-                if (outcome := await self._hold(place)) is not None:
-                    break
+                outcome = await self._hold(place)
+                if outcome is not None:
+                    return outcome
             elif plan.source not in (self._plan.source, plan.members[0]) and not has_flushed:
                 await self._flush_as_source()
                 has_flushed = True
-            elif not must_meet:
-                break
-            await self._meet(f"the boundary {place!r}")
-            must_meet = False
-        return outcome
+            elif not needs_barrier:
+                return None
+            await self._barrier(f"the boundary {place!r}")
+            needs_barrier = False
 
-    def _departure(self, place: Place) -> Outcome | None:
-        """Return how this worker must end at this boundary, or None if it goes on."""
+    def _exit_outcome(self, place: Place) -> Outcome | None:
+        """Return the outcome with which this worker must exit here, or None if it continues."""
         session = self._session
         latest = self._session.latest
         if place == "epoch_start" and (session.is_source or not latest.awaits_main):
@@ -370,7 +386,8 @@ class ScriptMember:
         if self._leaving and not self._must_announce_leave():
             return "left"
         if latest.restarting == session.me and latest.generation > self._declined:
-            if (obstacle := session.standing.find_restart_obstacle()) is None:
+            obstacle = session.join_status.find_restart_obstacle()
+            if obstacle is None:
                 return "restarting"
             self._declined = latest.generation
             session.report_soon(restart_obstacle=obstacle)
@@ -383,39 +400,43 @@ class ScriptMember:
         return self.is_main and has_company and role.meets and not role.is_leaving
 
     async def _hold(self, place: Place) -> Outcome | None:
-        """Wait until the scheduler lifts its hold, which it bounds; then return the `_departure`."""
+        """Pause at a boundary until a newer plan lets the members continue, or this worker must exit.
+
+        The result is that of `_exit_outcome`. The wait needs no timeout, because the scheduler limits
+        it.
+        """
         session = self._session
         session.holding = place
         session.set_activity("waiting")
         session.report_soon()
-        await session.until(lambda: not session.latest.holds_at(place) or self._departure(place))
+        await session.until(lambda: not session.latest.holds_at(place) or self._exit_outcome(place))
         session.holding = None
         session.set_activity("script")
         session.report_soon()
-        return self._departure(place)
+        return self._exit_outcome(place)
 
     async def _flush_as_source(self) -> None:
-        """Finish this worker's uploads and reports, which the next source must not overtake."""
+        """Finish this worker's uploads and reports, so that they precede those of the next source."""
         await self._session.until(lambda: self._publishing is None)
         if self._session.is_source:
             await self._session.flush()
 
-    async def _meet(self, label: str, note: bytes = b"") -> Total:
-        """Make a collective without arrays."""
+    async def _barrier(self, label: str, note: bytes = b"") -> Total:
+        """Wait for all members in a collective without arrays, and exchange a ``note`` with them."""
         collective = self.begin(label, 1, (), note)
-        while not isinstance(total := await collective.next(), Total):
+        while True:
+            result = await collective.next()
+            if isinstance(result, Total):
+                return result
             collective.finish([b""], 0)
-        return total
 
     def _agreed_plan(self) -> MemberPlan:
         """Return the newest plan that all live workers are known to have."""
         if len(self._session.live(self._plan)) == 1:
             return self._session.latest
-        if (
-            self._current is not None
-            and self._current.offered.generation > self._offered.generation
-        ):
-            return self._current.offered
+        current = self._current
+        if current is not None and current.offered.generation > self._offered.generation:
+            return current.offered
         return self._offered
 
     def _adopt(self) -> MemberPlan | None:
@@ -429,17 +450,18 @@ class ScriptMember:
             self._store.release(StateKey("admission", old.generation))
         if plan.generation == old.generation:
             return None
-        self._plan = self._offered = plan
+        self._plan = plan
+        self._offered = plan
         self._count = 0
         session.generation = plan.generation
         session.source = plan.source
         self.main_role.adopt(plan)
         session.report_soon()
-        joins = any(plan.members[rank] not in old.members for rank in session.live(plan))
-        self._is_admitting = joins
-        return plan if joins else None
+        self._is_admitting = any(plan.members[rank] not in old.members for rank in session.live(plan))
+        return plan if self._is_admitting else None
 
     async def _ask_to_save(self, purpose: _Purpose) -> bool:
+        """Wait until the script may save its state, note the purpose for `saved`, and return True."""
         if purpose.admitting is None:  # newcomers do not wait for the upload of a checkpoint
             await self._session.until(lambda: self._publishing is None)
         await self._session.until(lambda: not self._is_stopping)
@@ -450,10 +472,10 @@ class ScriptMember:
         return True
 
     async def _stop_between_boundaries(self) -> None:
-        """Obey a stop without waiting for a boundary, if the last checkpoint is recent enough.
+        """Stop the run on request without waiting for a boundary, if a recent checkpoint exists.
 
-        The code after the last loop may take hours, as may a validation, and has no boundary. The
-        checkpoint must have all steps, or be the one with which that loop closes, before its last step.
+        A validation, or the code after the last loop, may take hours and contains no boundary. The
+        checkpoint must contain all steps, or be the one that the loop requested before its last step.
         """
         session = self._session
         await session.until(
@@ -477,13 +499,18 @@ class ScriptMember:
 
         Args:
             needs_main: False if this worker has done all that it would have done as the main worker.
-                If all survivors say so, the loss of the main worker needs no further attempt.
+                If all other members pass False, the run can finish without a lost main worker.
         """
         session = self._session
         self.is_at_end = True
         await self._flush_as_source()
-        note = b"needs main" if needs_main else b""
-        result = await self._meet(END_LABEL, b"main" if self._was_main else note)
+        if self._was_main:
+            note = b"main"
+        elif needs_main:
+            note = b"needs main"
+        else:
+            note = b""
+        result = await self._barrier(END_LABEL, note)
         notes = result.workers.values()
         # A worker that has joined after the last step has computed nothing that could differ. If it is
         # the main worker, only its state has the effects of the script's end.
@@ -493,7 +520,7 @@ class ScriptMember:
         session.observe()
         if not session.is_source:
             await self._say_goodbye("left")
-        # Otherwise the main worker's part of the script's end has not run, and needs another attempt.
+        # If the script's end needs a main worker and none has run it, another attempt must do so.
         is_complete = b"main" in notes or not any(notes)
         # Only from a checkpoint does that attempt run the last epoch's closing code too, and apply the
         # code after the loop just once.
@@ -507,7 +534,7 @@ class ScriptMember:
         All workers call this if the main worker was lost with state that none of them has.
         """
         await self._flush_as_source()
-        await self._meet("the return to the last checkpoint")
+        await self._barrier("the return to the last checkpoint")
         error = TryAgain(reason)
         await self._session.say_goodbye(error, "lost")
         raise error
@@ -555,6 +582,7 @@ class ScriptMember:
         await session.flush()
 
     async def _commit(self, state: SavedState) -> None:
+        """Upload a state as a checkpoint. If that fails, the worker saves again at a later boundary."""
         session = self._session
         await session.flush()  # the checkpoint needs the statistics up to this step
         try:
@@ -573,6 +601,7 @@ class ScriptMember:
         session.changes.notify()
 
     async def _say_goodbye(self, outcome: Outcome) -> None:
+        """Report ``outcome`` to the scheduler, and raise the error that ends or restarts the script."""
         name = self.spec.name
         session = self._session
         reason: ParamserverError = RunEnded(f"run {name} is {outcome}", status=outcome)
@@ -620,7 +649,7 @@ class ScriptMember:
             self._buffer = aligned(size)
         # A newcomer knows only the plan under which it starts, so the count restarts with each plan.
         session.collective = (plan.generation << 32) + self._count
-        self._count = self._count + 1
+        self._count += 1
         self._is_admitting = False
         role = self.main_role.check_in(leaving=self._leaving)
         dtypes = dtypes or ["float32" for _ in sizes]
@@ -639,19 +668,22 @@ class ScriptMember:
         self.main_role.receive(notes, self._agreed_plan().main)
 
     def _residual(self, stream: str, sizes: tuple[int, ...]) -> Floats | None:
+        """Return a stream's accumulated compression error, or None if nothing is compressed."""
         residuals = self._residuals
         key = (stream, sizes)
         if self.spec.compression is None or len(self._session.live(self._plan)) == 1:
             residuals.clear()
             return None
-        residuals[key] = (
-            residuals.pop(key) if key in residuals else np.zeros(sum(sizes), np.float32)
-        )
+        if key in residuals:
+            residuals[key] = residuals.pop(key)  # marks it as the most recently used
+        else:
+            residuals[key] = np.zeros(sum(sizes), np.float32)
         if len(residuals) > MAX_STREAMS:
             del residuals[next(iter(residuals))]
         return residuals[key]
 
     def _follow(self) -> None:
+        """Tell the current collective that the plan or the cluster map may have changed."""
         if self._current is not None and self._session.error is None:
             self._current.follow()
 
@@ -679,7 +711,7 @@ class ScriptMember:
             self._session.cursor = cursor
 
     def report_seeking(self, is_seeking: bool) -> None:
-        """Report that the script has drawn a batch on its way to a position, or has got there."""
+        """Report that the script has skipped a batch to catch up or, if False, that it has caught up."""
         self._session.set_activity("seeking" if is_seeking else "script")
         self._session.record_progress()
 
@@ -694,10 +726,9 @@ class ScriptMember:
 
     def _report_logged(self) -> None:
         """Report all metrics that were logged since the last step as one validation."""
-        if logged := self._logged:
-            self._session.add_record(
-                ScriptRecord("validation", self._session.step).with_metrics(logged)
-            )
+        if self._logged:
+            record = ScriptRecord("validation", self._session.step).with_metrics(self._logged)
+            self._session.add_record(record)
             self._logged = {}
 
     def report_length(self, steps: int | None, epochs: int | None) -> None:

@@ -17,7 +17,7 @@ from paramserver.training.member.interface import StateStore
 from paramserver.training.member.joining import JoinProtocol
 from paramserver.training.member.member import ScriptMember
 from paramserver.training.member.session import SchedulerSession
-from paramserver.training.member.standing import Standing
+from paramserver.training.member.join_status import JoinStatus
 from paramserver.training.worker.reporter import Reporter
 
 log = logging.getLogger(__name__)
@@ -29,19 +29,21 @@ class ScriptRole:
     Attributes:
         device: The display name of the script's device. Set it before `join`.
         kind: Identifies the devices that compute bit-identical results. Set it before `join` too.
-        standing: Where this process has joined the run, and whether it was accepted.
+        join_status: Where this process has joined the run, and whether it was accepted.
     """
 
     name = "worker"
 
     def __init__(self, run: str) -> None:
         self.scope = WorkerScope(SCRIPT_TASK, run)
-        self.device = self.kind = ""
-        self.standing = Standing()
+        self.device = ""
+        self.kind = ""
+        self.join_status = JoinStatus()
         self._peer: PeerContext | None = None
         self._session: SchedulerSession | None = None
         self._member: ScriptMember | None = None
-        self._joining = self._leaving = False
+        self._joining = False
+        self._leaving = False
         self._changes = Notifier()
 
     async def prepare(self) -> None:
@@ -53,7 +55,8 @@ class ScriptRole:
         self._changes.notify()
         try:
             while True:
-                if not self._joining and (entry := self._entry(peer)) is not None:
+                entry = self._entry(peer)
+                if entry is not None and not self._joining:
                     await self._announce(peer, entry)
                 await asyncio.sleep(POLL_INTERVAL)
         finally:
@@ -68,7 +71,8 @@ class ScriptRole:
 
     async def _announce(self, peer: PeerContext, entry: RunEntry) -> None:
         """Send heartbeats to an attempt of the run until it ends or the script joins."""
-        if (spec := await peer.runs.spec(entry)) is None:
+        spec = await peer.runs.spec(entry)
+        if spec is None:
             return
         address = partial(peer.runs.address, spec.name)
         reporter = Reporter(spec, peer.me, self.device, "", "", peer.pool, address)
@@ -100,14 +104,13 @@ class ScriptRole:
         self._changes.notify()
         while True:
             spec = await self._next_attempt(peer)
-            session = self._session = SchedulerSession(
-                peer, spec, me, self.device, self.kind, self.standing
-            )
+            session = SchedulerSession(peer, spec, me, self.device, self.kind, self.join_status)
+            self._session = session
             try:
                 self._member = await _start(session, store(spec))
                 return self._member
             except TryAgain as error:
-                if self.standing.skipped_setup:  # the run may need this worker as its main worker
+                if self.join_status.skipped_setup:  # the run may need this worker as its main worker
                     raise
                 log.info("joining run %s again: %s", spec.name, error)
             await session.close()
@@ -120,9 +123,11 @@ class ScriptRole:
         limit = peer.config.cluster.recovery_timeout
         absent = 0.0
         while not self._leaving:
-            if (entry := self._entry(peer)) and (
-                spec := await peer.runs.spec_as(entry, ScriptRunSpec)
-            ):
+            entry = self._entry(peer)
+            spec = None
+            if entry is not None:
+                spec = await peer.runs.spec_as(entry, ScriptRunSpec)
+            if spec is not None:
                 await wait_for_primaries(peer, spec, lambda: self._leaving)
                 if peer.view.map.has_run(spec.name, spec.attempt) and not self._leaving:
                     return spec

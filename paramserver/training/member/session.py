@@ -41,7 +41,7 @@ from paramserver.scheduler.messages import (
 )
 from paramserver.training.context import PeerContext
 from paramserver.training.member.costs import StepCosts
-from paramserver.training.member.standing import Standing
+from paramserver.training.member.join_status import JoinStatus
 from paramserver.training.worker.reporter import MAX_ERROR_CHARS, TRANSIENT_ERRORS, Reporter
 from paramserver.training.worker.speed import SpeedMeter
 
@@ -56,28 +56,31 @@ class SchedulerSession:
 
     A session lasts for one incarnation of the worker, and owns that worker's background tasks.
 
-    All workers keep the same records of the script's progress, but only the source sends them. Its
-    successor sends those that the scheduler has not confirmed, and the scheduler skips duplicates.
+    All workers keep the same records of the script's progress, but only the source sends them. The
+    next source sends those that the scheduler has not confirmed, and the scheduler skips duplicates.
 
     Attributes:
         changes: Notified when the cluster map, ``state`` or ``error`` changes.
-        state: The scheduler's last word.
+        state: The scheduler's latest reply to `AwaitPlan`.
         latest: The newest plan that this worker has heard of.
         error: Why the session has ended.
         acts_as_main: `is_main` as the script sees it; see `observe`.
-        standing: What this process knows about its admission.
+        join_status: What this process knows about its admission.
         source: The source on which the workers have agreed; see `is_source`.
         holding: The place at which this worker waits for a new plan, if it does.
-        switch: See `MemberProgress`, as for ``switch_obstacle``.
+        switch: The number of the last `PlanSwitch` for which this worker has waited.
+        switch_obstacle: Why this worker cannot restart in that switch, or None if it can.
         has_preview: True from this worker's first preview until it has the members' state.
-        wanted_preview: See `MemberProgress`, as for ``readiness`` and ``cursor``.
+        wanted_preview: The lowest number of a preview that this newcomer can use, or 0 for none.
+        readiness: The kind of boundary at which this newcomer is ready to join, if any.
+        cursor: The script's position after its last step.
         generation: The generation of the plan that this worker has adopted.
         collective: The number of the last collective that it has begun.
         step: The steps that its script has taken.
         failing: The time since which each request to a reducer has been failing, and its error.
         records: The records that the scheduler may not have yet.
         main_gaps: The gaps that this worker has found in the main worker's work.
-        not_bit_identical: See `MemberProgress`.
+        not_bit_identical: The reasons why the result may differ from that of other runs.
         news: Fields of `MemberProgress` that only the next report carries.
     """
 
@@ -88,7 +91,7 @@ class SchedulerSession:
         me: PeerId,
         device: str,
         kind: str,
-        standing: Standing,
+        join_status: JoinStatus,
     ) -> None:
         self.peer = peer
         self.spec = spec
@@ -103,7 +106,7 @@ class SchedulerSession:
         self.latest = MemberPlan(0, [], [])
         self.error: ParamserverError | None = None
         self.acts_as_main = False
-        self.standing = standing
+        self.join_status = join_status
         self.source: PeerId | None = None
         self.holding: Place | None = None
         self.switch = 0
@@ -112,7 +115,9 @@ class SchedulerSession:
         self.wanted_preview = 1
         self.readiness: Readiness | None = None
         self.cursor: Cursor | None = None
-        self.generation = self.collective = self.step = 0
+        self.generation = 0
+        self.collective = 0
+        self.step = 0
         self.failing: dict[object, tuple[float, str]] = {}
         self.records: deque[ScriptRecord] = deque(maxlen=MAX_UNREPORTED)
         self.main_gaps: list[Gap] = []
@@ -129,7 +134,8 @@ class SchedulerSession:
         self._examples = 0
         self._step_examples = 0
         self._step_seconds = 0.0
-        self._requested = self._flushed = 0
+        self._requested = 0  # the number of calls of `report_soon`
+        self._flushed = 0  # the number of those whose report the scheduler has received
         self._wakeup = Notifier()
         self._goodbye: ParamserverError | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -156,7 +162,10 @@ class SchedulerSession:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
-        if task.cancelled() or (error := task.exception()) is None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is None:
             return
         if isinstance(error, TRANSIENT_ERRORS):
             self.end(TryAgain(f"lost contact with run {self.spec.name}: {error}"))
@@ -170,7 +179,10 @@ class SchedulerSession:
         """End the session, unless it has ended. From now on, `until` raises ``error``."""
         if self.error is None:
             is_expected = isinstance(error, Evicted) or isinstance(self._goodbye, UserError)
-            self.error = (self._goodbye if is_expected else None) or error.copy()
+            if is_expected and self._goodbye is not None:
+                self.error = self._goodbye
+            else:
+                self.error = error.copy()
             self._unsubscribe()
             for task in self._tasks:
                 task.cancel()
@@ -200,7 +212,7 @@ class SchedulerSession:
 
         The scheduler may promote a worker before it hears that this worker has skipped the set-up.
         """
-        return self.latest.main == self.me and not self.standing.skipped_setup
+        return self.latest.main == self.me and not self.join_status.skipped_setup
 
     @property
     def is_oldest(self) -> bool:
@@ -214,7 +226,9 @@ class SchedulerSession:
         Workers hear of a plan at different times, so the role passes between two live workers only
         where they adopt a plan. If the source is evicted, the oldest member stands in at once.
         """
-        return self.source == self.me if self.source in self.latest.members else self.is_oldest
+        if self.source in self.latest.members:
+            return self.source == self.me
+        return self.is_oldest
 
     def observe(self) -> None:
         """Update `acts_as_main` from the latest plan.
@@ -243,6 +257,7 @@ class SchedulerSession:
         self.changes.notify()
 
     async def _follow_plans(self) -> None:
+        """Poll the scheduler for new plans, and raise when the attempt or the run has ended."""
         peer = self.peer
         spec = self.spec
         backoff = Backoff()
@@ -284,7 +299,8 @@ class SchedulerSession:
         if before == "computing":
             pending.record_time(compute=seconds)
             self._longest = max(self._longest, seconds)
-            self._step_seconds += seconds if examples else 0.0
+            if examples:
+                self._step_seconds += seconds
             self._step_examples += examples
         elif before == "script":
             self.costs.seconds += seconds
@@ -296,7 +312,7 @@ class SchedulerSession:
             pending.record_time(network=network, waiting=seconds - network)
 
     def record_progress(self) -> None:
-        """Restart the clock of the current activity, which the scheduler must not take for hung."""
+        """Restart the timer of the current activity, so that this worker does not seem to hang."""
         self._since = self.clock()
 
     @property
@@ -368,10 +384,10 @@ class SchedulerSession:
         is a difference from the older workers.
         """
         if self.has_preview:
-            self.standing.record_early_failure()
+            self.join_status.record_early_failure()
         elif self.generation and not self.is_oldest:
-            self.standing.record_failure(differs=differs)
-        return self.standing.rejection
+            self.join_status.record_failure(differs=differs)
+        return self.join_status.rejection
 
     def fail(self, error: ParamserverError, *, differs: bool = False) -> None:
         """Tell the scheduler that this worker cannot continue, and then end with ``error``.
@@ -407,7 +423,7 @@ class SchedulerSession:
                 )
 
     def _pop_speed(self) -> Speed | None:
-        """Return the speed if a step has ended since the last call, even one without a share."""
+        """Return this worker's speed, or None if no step has ended since the last call."""
         if not self._has_stepped:
             return None
         self._has_stepped = False
@@ -415,12 +431,12 @@ class SchedulerSession:
         return self.costs.add_to(self._speed)
 
     def _progress(self) -> MemberProgress:
+        """Build the next report, and remove the news and records that it carries from their queues."""
         now = self.clock()
         news = self.news
         self.news = {}
-        since, self._reporter.pending.transient_error = min(
-            self.failing.values(), default=(now, None)
-        )
+        since, error = min(self.failing.values(), default=(now, None))
+        self._reporter.pending.transient_error = error
         members = self.peer.coordinator.members.current
         driver = members.get(self.spec.driver[0]) if self.spec.driver else None
         host = self._reporter.host
@@ -433,23 +449,23 @@ class SchedulerSession:
             seconds=max(now - self._since, 0.0),
             longest=self._longest,
             failing=max(now - since, 0.0),
-            near_driver=driver.address.rpartition(":")[0] == host if driver else False,
+            near_driver=driver is not None and driver.address.rpartition(":")[0] == host,
             speed=self._pop_speed(),
             records=pop_records(self.records) if self.is_source else [],
             longest_in_script=self._longest_in_script,
-            confirmed=self.standing.is_confirmed,
-            is_deferred=self.standing.is_deferred,
+            confirmed=self.join_status.is_confirmed,
+            is_deferred=self.join_status.is_deferred,
             holding=self.holding,
             cursor=self.cursor,
             wanted_preview=self.wanted_preview,
             readiness=self.readiness,
-            skipped_setup=self.standing.skipped_setup,
+            skipped_setup=self.join_status.skipped_setup,
             main_gaps=self.main_gaps,
             not_bit_identical=self.not_bit_identical[:MAX_REASONS],
             switch=self.switch,
             switch_obstacle=self.switch_obstacle,
-            delivers_files=self.standing.delivers_files,
-            has_main_code=self.standing.has_main_code,
+            delivers_files=self.join_status.delivers_files,
+            has_main_code=self.join_status.has_main_code,
             **news,
         )
 

@@ -9,7 +9,7 @@ from paramserver.scheduler import Gap, merge_gaps
 class SkippedCode:
     """The steps in which this worker has left code to the main worker, until that code is complete.
 
-    A dead worker cannot say how far it got, so the others keep the account. Code is complete once the
+    A dead worker cannot say how far it got, so the others keep track of it. Code is complete once the
     main worker has checked in to a later collective, its files have reached the driver, and the other
     workers have the variables that it has changed. Whatever is incomplete when the role changes
     becomes a gap.
@@ -43,7 +43,7 @@ class SkippedCode:
         self._before_check_in = merge_gaps([*self._before_check_in, steps])
 
     def check_in(self) -> None:
-        """Record that a collective begins, which can vouch only for the code before it."""
+        """Record that a collective begins. Its result proves only that earlier code is complete."""
         if self._since_check_in:
             self._before_check_in = merge_gaps(self._before_check_in + self._since_check_in)
             self._since_check_in = []

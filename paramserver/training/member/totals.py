@@ -101,7 +101,10 @@ class TotalWindow:
         return self._buffer.view(dtype)[span.start : span.stop]
 
     def store(self, chunk: int, total: Buffer, *, is_compressed: bool) -> None:
-        """Record the bytes of a chunk's total. Unless there are none, its elements are in `room`."""
+        """Record that a chunk's total has arrived. Its elements must already be in `room`.
+
+        ``total`` has the bytes as they were received, and is empty if the total is zero.
+        """
         self.held[chunk] = [total] if total else []
         if chunk in self._slots:
             pieces = self._move(chunk) if total else []
@@ -112,7 +115,7 @@ class TotalWindow:
             self.first_lacking += 1
 
     def _move(self, chunk: int) -> list[Buffer]:
-        """Copy a total from its slot to its arrays, and return those pieces of them."""
+        """Copy a chunk's total from the buffer into the result arrays, and return views of the copy."""
         rest = self.room(chunk)
         pieces: list[Buffer] = []
         for index, start, stop in self._layout.pieces[chunk]:

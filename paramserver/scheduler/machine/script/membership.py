@@ -103,7 +103,7 @@ def record(run: ScriptRun, worker: Worker, progress: MemberProgress, now: float)
 
 
 def _record_position(run: ScriptRun, peer: PeerId, progress: MemberProgress) -> None:
-    """Keep what a member has reported for the workers that are getting ready."""
+    """Record a member's latest preview and position, which newcomers need to catch up."""
     previews = run.group.previews
     if progress.saved_preview:
         previews.record_saved(Preview(progress.saved_preview, peer))
@@ -116,6 +116,7 @@ def _record_position(run: ScriptRun, peer: PeerId, progress: MemberProgress) -> 
 
 
 def _record_outcome(run: ScriptRun, peer: PeerId, progress: MemberProgress, now: float) -> None:
+    """Evict a worker, or end the attempt, if the worker has reported that it exits."""
     group = run.group
     assert group.plan is not None
     if progress.outcome == "left":
@@ -130,9 +131,8 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: MemberProgress, now:
         group.behind.append(peer.name)
         run.evict(peer, "it starts its script again for the next epoch", now, cause="restarting")
     elif progress.outcome == "out_of_memory":
-        if (
-            progress.examples
-        ):  # otherwise the worker's device is the likely cause, and not the batch
+        # If the worker has computed nothing yet, its device is the likely cause, and not the batch.
+        if progress.examples:
             group.out_of_memory_at = progress.step
         run.evict(peer, progress.reason, now, cause="out_of_memory")
     elif progress.outcome in ("deferred", "turned_away"):
@@ -147,7 +147,7 @@ def _record_outcome(run: ScriptRun, peer: PeerId, progress: MemberProgress, now:
 
 
 def _check_metrics(run: ScriptRun, one: ScriptRecord, now: float) -> ScriptRecord:
-    """Return a record with only its finite metrics, and warn of all that it then lacks."""
+    """Remove a record's non-finite metrics, and warn about each metric that was left out."""
     if one.omitted:
         run.journal.warn_of_excess(one.omitted, now)
     finite = {name: value for name, value in one.metrics.items() if abs(value) <= MAX_METRIC}
@@ -156,7 +156,7 @@ def _check_metrics(run: ScriptRun, one: ScriptRecord, now: float) -> ScriptRecor
 
 
 def _apply(run: ScriptRun, one: ScriptRecord, now: float) -> None:
-    """Count a record, unless the previous source has already reported it."""
+    """Add a record to the run's statistics, unless another member has already reported it."""
     statistics = run.statistics
     group = run.group
     run.revision += 1
@@ -208,7 +208,9 @@ def follow_workers(run: ScriptRun, now: float) -> None:
     group = run.group
     workers = run.workers
     is_starting = group.plan is None or not (run.spec.resumed or run.statistics.steps)
-    if run.finished or (group.plan is None and not _start_attempt(run, now)):
+    if run.finished:
+        return
+    if group.plan is None and not _start_attempt(run, now):
         return
     assert group.plan is not None
     oldest = group.plan.members[0]
@@ -225,12 +227,20 @@ def follow_workers(run: ScriptRun, now: float) -> None:
             run.revision += 1
         if group.update_previews(workers, resumed=run.spec.resumed):
             run.revision += 1
-    elif run.stop_reason is not None:
+    else:
+        _end_without_members(run, oldest, now)
+
+
+def _end_without_members(run: ScriptRun, oldest: PeerId, now: float) -> None:
+    """End an attempt in which no worker has the state, with the reason why ``oldest`` has left."""
+    workers = run.workers
+    error = workers.fatal_errors.get(oldest)
+    if run.stop_reason is not None:
         run.finish("stopped", now)
-    elif (error := workers.fatal_errors.get(oldest)) is not None:
+    elif error is not None:
         run.fail(UserError(f"{oldest.name}: {error.reason}"), now)
     elif workers.has_left_for(oldest, "out_of_memory"):
-        group.lost = True
+        run.group.lost = True
         run.fail(WorkersOutOfMemory("the last worker with the script's state lacked memory"), now)
     elif workers.has_left_for(oldest, "restarting"):
         _lose(run, f"{oldest.name} has saved the state, and {RESTARTING}", now)
@@ -240,7 +250,7 @@ def follow_workers(run: ScriptRun, now: float) -> None:
 
 
 def _evict_dependents(run: ScriptRun, plan: MemberPlan, now: float) -> None:
-    """Evict the newcomers and newcomers that cannot go on because an older member is gone."""
+    """Evict the newcomers that needed a lost member, either for its state or to check them."""
     active = run.workers.active
     # The members may still follow an earlier plan, whose source was the oldest member.
     for source in (plan.source, plan.members[0]):
@@ -268,7 +278,8 @@ def _start_attempt(run: ScriptRun, now: float) -> bool:
     patience = spec.recovery_timeout if more_are_starting else spec.timeout
     if len(arrived) < spec.min_workers and now - arrived[0].joined_at < patience:
         return False
-    if (first := _choose_first_worker(run, arrived, now)) is None:
+    first = _choose_first_worker(run, arrived, now)
+    if first is None:
         return False
     group.start(first.id, run.first_microbatches)
     run.start_training(now)
@@ -281,7 +292,7 @@ def _choose_first_worker(run: ScriptRun, arrived: list[Worker], now: float) -> W
     progress = run.group.progress
     spec = run.spec
     able = [worker for worker in arrived if not progress[worker.id].skipped_setup]
-    # Nothing checks the first worker, so a worker that has failed to be admitted is the last resort.
+    # Nothing checks the first worker, so one that has failed to be admitted is the last resort.
     preferred = [worker for worker in able if not progress[worker.id].is_deferred]
     if not preferred:
         since = arrived[0].joined_at
@@ -310,6 +321,7 @@ def _evict_awaiting_state(run: ScriptRun, reason: str, now: float) -> None:
 
 
 def _lose(run: ScriptRun, error: str, now: float) -> None:
+    """Fail this attempt, so that the driver starts another one from the last checkpoint."""
     run.group.lost = True
     run.fail(SlicesLost(error), now)
 
@@ -370,7 +382,10 @@ def _dead(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
 
 
 def _hung(run: ScriptRun, now: float) -> Iterator[tuple[PeerId, str]]:
-    """Mark the members for which others wait, and yield those that have taken too long."""
+    """Yield the members that have kept the others waiting for too long, each with the reason.
+
+    A member that delays the others, but is still within its time limit, is marked as a straggler.
+    """
     group = run.group
     spec = run.spec
     waiting = _waiting(run, group.starts, now)

@@ -53,7 +53,7 @@ def review_speed(run: ScriptRun, now: float) -> None:
 
 
 def _retry_idle(run: ScriptRun, now: float) -> None:
-    """Give a typical share to the workers in use that were too slow for any, to measure them again."""
+    """Give microbatches to the workers that were too slow to get any, to measure them again."""
     plan = run.group.plan
     assert plan is not None
     shares = dict(zip(plan.members, plan.shares, strict=True))
@@ -66,9 +66,10 @@ def _retry_idle(run: ScriptRun, now: float) -> None:
 
 
 def _suited_microbatches(speeds: list[Speed], examples: int, count: int, most: int) -> int:
-    """Return the number of microbatches, up to `most`, that suits the speeds better than `count`.
+    """Return the number of microbatches that gives the shortest step at these speeds.
 
-    A worker merges its microbatches, so more of them cost nothing. But if only a few are possible,
+    The result is at most ``most``, or is the current ``count`` if no other is clearly better. A
+    worker merges its microbatches, so more of them cost nothing. But if only a few are possible,
     fewer may fit better: seven equal workers end a step sooner with 7 than with 12.
     """
 

@@ -23,7 +23,7 @@ class ScriptRun(BaseRun):
     `batch_size` is the most examples that a step has had, and 0 before the first step.
 
     Attributes:
-        group: The plan of the workers.
+        group: The script's workers, with their plan and their roles.
         first_microbatches: The microbatches per step with which this attempt starts.
         first_step: The step at which this attempt starts.
         main_gaps: The steps whose code under ``is_main`` may not have completed. A return to a
@@ -60,14 +60,14 @@ class ScriptRun(BaseRun):
 
     @property
     def max_microbatches(self) -> int:
-        """See `BaseRun.max_microbatches`."""
+        """The most microbatches into which a step may be divided."""
         if not self.spec.elastic_microbatches:
             return self.microbatches
         return self.group.max_microbatches
 
     @property
     def is_switching(self) -> bool:
-        """See `BaseRun.is_switching`. A worker that waits for the next epoch has not returned yet."""
+        """True while the workers in use are changing, including while one waits for the next epoch."""
         group = self.group
         if super().is_switching or group.handover is not None or group.lacks_main:
             return True
@@ -76,7 +76,7 @@ class ScriptRun(BaseRun):
 
     @property
     def main_worker(self) -> str | None:
-        """See `BaseRun.main_worker`."""
+        """The name of the main worker, or None if the run has none."""
         plan = self.group.plan
         if plan is None or plan.main is None:
             return None
@@ -84,12 +84,12 @@ class ScriptRun(BaseRun):
 
     @property
     def has_main_code(self) -> bool:
-        """See `BaseRun.has_main_code`."""
+        """True if any worker has reported code that only the main worker runs."""
         return any(progress.has_main_code for progress in self.group.progress.values())
 
     @property
     def required_workers(self) -> frozenset[str]:
-        """See `BaseRun.required_workers`."""
+        """The names of the workers that may not become spares at present."""
         required = self.group.required_until
         return frozenset(peer.name for peer, until in required.items() if self.time < until)
 

@@ -1,13 +1,13 @@
-"""Chooses the main worker of a script, and finds its successor.
+"""Chooses the main worker of a script, and replaces a lost one.
 
-The oldest member succeeds a lost main worker at once, unless it has skipped set-up code that only the
-main worker runs. Then the role is *vacant* until a process starts the script as the main worker. That
-is the next worker to join, or else a member that the scheduler asks to restart. Meanwhile the
-members hold at their next boundary. A run that prefers speed holds only at the end of its loop,
-because the code there often saves the model.
+The oldest member takes the role at once, unless it has skipped set-up code that only the main worker
+runs. Then the role is vacant until a process starts the script as the main worker. That is the next
+worker to join, or else a member that the scheduler asks to restart. Meanwhile the members wait at their
+next boundary. With ``wait_for_main=false``, they wait only at the end of their loop, because the code
+there often saves the model.
 
-If no successor is admitted, the run stops with a checkpoint. Promoting a member would be worse: it
-would fail on the first object that it lacks, and so would each member after it.
+If no new main worker is admitted, the run stops with a checkpoint. Promoting a member would be worse:
+it would fail on the first object that it lacks, and so would each member after it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from paramserver.scheduler.gaps import Gap, merge_gaps
 from paramserver.scheduler.machine.script.run import ScriptRun
 
 RESTARTING = "it starts its script again to become the main worker"
-MAX_LOST_SUCCESSORS = 3
+MAX_LOST_REPLACEMENTS = 3
 """A run stops waiting for a new main worker once this many candidates in a row were lost before they
 were confirmed.
 """
@@ -28,13 +28,13 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
     """Return which of ``members`` is the main worker in the next plan, or None if none can be.
 
     A worker cannot take the role if it has skipped set-up code that only the main worker runs. The
-    function also updates `WorkerGroup.vacancy` when the main worker is lost or its successor is
-    confirmed.
+    function also sets `WorkerGroup.vacancy` when the main worker is lost, and clears it when a new
+    one is confirmed.
     """
     group = run.group
     assert group.plan is not None
     if group.handover is not None:
-        return next((peer for peer in members if peer.name == group.handover.successor), None)
+        return next((peer for peer in members if peer.name == group.handover.new_main), None)
     previous = group.appointed or group.plan.main
     group.appointed = None
     if previous in members and not group.progress[previous].skipped_setup:
@@ -43,7 +43,7 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
         return previous
     if not group.progress[members[0]].skipped_setup:
         return members[0]
-    if previous is None and group.vacancy is None:  # the predecessor of a handover was lost
+    if previous is None and group.vacancy is None:  # the old main worker was lost in a handover
         _record_loss(run, now)
     elif previous is not None:
         _record_loss(run, now, is_failure=not run.workers.has_left_for(previous, "out_of_memory"))
@@ -55,14 +55,14 @@ def choose_main(run: ScriptRun, members: list[PeerId], now: float) -> PeerId | N
 
 
 def _record_loss(run: ScriptRun, now: float, *, is_failure: bool = True) -> None:
-    """Begin a vacancy, or continue one whose successor was lost before it was confirmed."""
+    """Record the loss of the main worker, or of a worker that was about to replace it."""
     vacancy = run.group.vacancy
     if vacancy is None:
         run.group.vacancy = Vacancy(since=now)
         if run.stop_reason is None:
             effect = "training pauses" if run.spec.waits_for_main else "its code is skipped"
             message = (
-                f"the run has no main worker: {effect} until a successor has started the script, "
+                f"the run has no main worker: {effect} until a new one has started the script, "
                 "which reads is_main before its first step"
             )
             run.journal.record_hint(message, now)
@@ -70,9 +70,9 @@ def _record_loss(run: ScriptRun, now: float, *, is_failure: bool = True) -> None
     vacancy.since = now
     vacancy.restarting = None
     if is_failure:
-        vacancy.lost_successors += 1
-    if vacancy.lost_successors >= MAX_LOST_SUCCESSORS:
-        give_up(run, f"{vacancy.lost_successors} successors have failed", now)
+        vacancy.lost_replacements += 1
+    if vacancy.lost_replacements >= MAX_LOST_REPLACEMENTS:
+        give_up(run, f"{vacancy.lost_replacements} replacements have failed", now)
 
 
 def review_vacancy(run: ScriptRun, now: float) -> None:
@@ -90,11 +90,11 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
     if run.stop_reason is not None:
         vacancy.is_given_up = True
         return
-    if _has_deferred_successor(run) and not spec.waits_for_main:
+    if _has_deferred_new_main(run) and not spec.waits_for_main:
         vacancy.since = now  # the members train on to the start of the next epoch
         return
     if now - vacancy.since > PATIENCE * spec.recovery_timeout:
-        give_up(run, f"no successor was admitted within {now - vacancy.since:.0f} s", now)
+        give_up(run, f"no replacement was admitted within {now - vacancy.since:.0f} s", now)
         return
     if vacancy.restarting in group.starts:
         return
@@ -117,39 +117,39 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
         if silence > min(spec.timeout, spec.recovery_timeout):
             vacancy.restarting = group.confirmed[-1]
             vacancy.since = now
-    elif _has_deferred_successor(run) and (
+    elif _has_deferred_new_main(run) and (
         group.is_holding("step") or group.is_holding("loop_end")
     ):
         reason = (
-            "its successor can join only at the start of an epoch. A resume from within this epoch "
+            "the new one can join only at the start of an epoch. A resume from within this epoch "
             "may lack the same state, and then trains differently. Register that state, or let such "
             "a run finish the epoch without a main worker: --set wait_for_main=false"
         )
         give_up(run, reason, now)
     elif silence > spec.recovery_timeout:
-        give_up(run, "no successor was admitted", now)
+        give_up(run, "no replacement was admitted", now)
 
 
-def _has_deferred_successor(run: ScriptRun) -> bool:
+def _has_deferred_new_main(run: ScriptRun) -> bool:
     """Return True if a worker that could take the role waits for the start of an epoch."""
     group = run.group
     return any(not group.progress[peer].skipped_setup for peer in group.deferred)
 
 
 def _may_restart_member(run: ScriptRun, vacancy: Vacancy) -> bool:
-    """Return True if a member should give up its healthy state to become the main worker.
+    """Return True if a member should discard its state and restart as the main worker.
 
-    After a worker was not admitted, the member might not be either. It then tries only if no
-    successor has, and if another member remains to check it.
+    If the last newcomer was not admitted, the restarted member might not be either. It then restarts
+    only if no other replacement has failed, and if another member remains to check it.
     """
     group = run.group
     if group.has_rejected:
-        return len(group.confirmed) > 1 and not vacancy.lost_successors
+        return len(group.confirmed) > 1 and not vacancy.lost_replacements
     return bool(group.confirmed)
 
 
 def give_up(run: ScriptRun, reason: str, now: float) -> None:
-    """Stop a run that can get no main worker. Its source saves a checkpoint first."""
+    """Stop the run with a checkpoint, because it cannot get a new main worker."""
     vacancy = run.group.vacancy
     if vacancy is not None:
         vacancy.is_given_up = True

@@ -1,4 +1,4 @@
-"""What a worker knows about its own admission, and what follows from that if it fails. No I/O."""
+"""How a worker has joined its run, and whether it may try again after a failure. No I/O."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from paramserver.scheduler.messages import Place, Rejection
 
 
 @dataclass(slots=True)
-class Standing:
+class JoinStatus:
     """What a script's worker process knows about how it joined the run, and whether it was accepted.
 
     Attributes:
@@ -20,7 +20,8 @@ class Standing:
             attempt's first worker has run.
         is_confirmed: True once it has shown that it agrees with the older workers.
         skipped_setup: True if it has skipped set-up code that only the main worker runs.
-        has_main_code: See `MemberProgress`, as for ``delivers_files``.
+        has_main_code: True if the script has code that only the main worker runs.
+        delivers_files: True if the files that it would write as the main worker would reach the user.
         rejection: What becomes of the worker, if it was not admitted.
     """
 
@@ -39,7 +40,7 @@ class Standing:
         self.is_deferred = False
 
     def record_early_failure(self) -> None:
-        """Set ``rejection`` after a failure while getting ready, which is tried once more."""
+        """Record a failure while catching up. The first defers the worker; the next turns it away."""
         if self.rejection is None:
             self.rejection = "turned_away" if self.is_deferred else "deferred"
             self.is_deferred = True
