@@ -209,7 +209,7 @@ class Group(Protocol):
     def require_main_setup(self) -> None:
         """Report that the script has read `is_main` in its set-up. It may be repeated.
 
-        From now on, the main worker's successor is a process that starts the script as the main worker.
+        From now on, the role can pass only to a process that starts the script as the main worker.
         """
 
     def note_main_code(self, *, has_variables: bool = False) -> None:
@@ -228,14 +228,14 @@ class Group(Protocol):
         The run is then complete only once a main worker has executed the script's end.
         """
 
-    def request_meetings(self) -> None:
-        """Ask that the workers wait for the main worker after each step; see `meets`.
+    def request_step_barriers(self) -> None:
+        """Ask that the workers wait for the main worker after each step; see `has_step_barriers`.
 
         The request applies from the next collective on, unless the run's settings turn that wait off.
         """
 
     @property
-    def meets(self) -> bool:
+    def has_step_barriers(self) -> bool:
         """True if the workers should make a collective at the end of this step. All agree on it."""
 
     @property
@@ -350,7 +350,7 @@ class LocalGroup:
     members: Sequence[str] = (name,)
     merged: Sequence[int] = ()
     settings: Any = None
-    meets = False
+    has_step_barriers = False
     must_switch = False
     gives_up_main = False
     joining: Joining | None = None
@@ -409,7 +409,7 @@ class LocalGroup:
     at_exit = _ignore
     note_main_code = _ignore
     note_variables_shared = _ignore
-    request_meetings = _ignore
+    request_step_barriers = _ignore
     return_files = _ignore
     require_main_at_end = _ignore
     switch = _ignore

@@ -98,7 +98,7 @@ class _Worker(LocalGroup):
         self.members = [name]
         self._number = 0
         self._places = list[Place]()
-        self._wants_meetings = False
+        self._wants_step_barriers = False
         self._oldest = "a"  # as of the last collective
 
     @property
@@ -108,8 +108,8 @@ class _Worker(LocalGroup):
     def join(self, description: object) -> Path | None:
         return None if self.name == "a" else self._threads.directory / self.name
 
-    def request_meetings(self) -> None:
-        self._wants_meetings = True
+    def request_step_barriers(self) -> None:
+        self._wants_step_barriers = True
 
     def confirm(self) -> None:
         self._threads.confirmed.add(self.name)
@@ -144,7 +144,7 @@ class _Worker(LocalGroup):
         shared = self._threads.collectives.setdefault(self._number, _Shared())
         shared.calls[self.name] = (label, parts, list(sizes)), note
         shared.dtypes = dtypes
-        shared.meets |= self._wants_meetings
+        shared.has_step_barriers |= self._wants_step_barriers
         return _Collective(self, shared)
 
 
@@ -157,7 +157,7 @@ class _Shared:
         self.dtypes: Sequence[FloatType] = ()
         self.weightings: dict[int, Weighting] = {}
         self.total: Total | None = None
-        self.meets = False
+        self.has_step_barriers = False
 
     def add(self, index: int, terms: Sequence[Elements]) -> Elements:
         """Return the total of an array, as a reducer would."""
@@ -183,7 +183,7 @@ class _Collective:
         work = self._poll()
         assert work is not None
         if isinstance(work, Total):
-            self._worker.meets = self._shared.meets
+            self._worker.has_step_barriers = self._shared.has_step_barriers
             self._worker._oldest = next(iter(work.workers))
         else:
             self._part = work.start

@@ -25,7 +25,7 @@ PIECE_BYTES = 16 << 20
 
 
 def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> None:
-    """Call ``work`` in the main worker, and again in its successor if that worker fails meanwhile.
+    """Call ``work`` in the main worker, and again in its replacement if that worker fails meanwhile.
 
     All workers must call this function at the same place, which ``label`` names. They return once the
     work is done. While there is no main worker, the oldest one does it. The work does not advance the
@@ -45,7 +45,7 @@ def in_main_worker(script: Script, label: str, work: Callable[[], object]) -> No
 def continue_directories(script: Script, attributes: Mapping[str, tuple[object, str]]) -> bool:
     """Make a library write to the directories of the run's first main worker.
 
-    A directory's name often contains the time at which the process has started, so each successor
+    A directory's name often contains the time at which the process has started, so each new main worker
     would begin another one. A directory that the command line names stays as it is, so that a resumed
     run can be given a new one. All workers must call this function right after a ``prepare``.
 

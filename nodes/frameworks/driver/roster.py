@@ -6,7 +6,7 @@ line has a position, which consists of the script's step and the line's number w
 is shown only if it comes after the last one that was shown. The next worker thus neither repeats its
 predecessor, nor what it has printed on its own way from the script's top.
 
-For example, the main worker prints line 0 of step 40 and dies. Its successor has kept its own recent
+For example, the main worker prints line 0 of step 40 and dies. Its replacement has kept its own recent
 lines, and sends them all. Those up to line 0 of step 40 are dropped, and the rest are shown.
 
 A worker that is not admitted never fails the run. The older workers may be about to make the same

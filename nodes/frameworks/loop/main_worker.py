@@ -16,7 +16,7 @@ from nodes.frameworks.state import ScriptState, decode, encode, suspects
 log = logging.getLogger(__name__)
 
 SMALL_BYTES = 64 << 10
-"""The largest variable that the workers compare whenever they meet after a step."""
+"""The largest variable that the workers compare in the barrier after a step."""
 FETCH_INTERVAL = 1.0
 """The seconds between two collectives while the workers fetch the main worker's files."""
 
@@ -67,10 +67,10 @@ class MainWorker:
         self._has_skipped = False
         self._has_skipped_setup = False
         self._was_read = False  # since the current step began
-        self._has_met = False  # in the current step
+        self._has_passed_barrier = False  # in the current step
         self._budget = Budget()
         self._large_budget = Budget()  # one large comparison must not suspend the small ones
-        self._compares = True  # at the next meeting
+        self._compares = True  # at the next barrier
         self._initial_suspects: dict[str, int] | None = None
 
     @property
@@ -104,13 +104,13 @@ class MainWorker:
         self.in_setup = False
         self._has_skipped = self._has_skipped_setup
         self._was_read = False
-        self._has_met = False
+        self._has_passed_barrier = False
 
     def end_step(self) -> None:
         """Note that the code of a step has ended. Call this before the step is reported."""
         self.note_hidden_code()
         if self._was_read and self._state.may_have_variables:
-            self._group.request_meetings()
+            self._group.request_step_barriers()
 
     def note_hidden_code(self) -> None:
         """Report that the main worker may just have run code that this worker has skipped.
@@ -126,22 +126,22 @@ class MainWorker:
         if not self.in_setup:
             self._workers.group.note_main_code()
 
-    def note_meeting(self) -> None:
-        """Skip this step's `meet`, because an adapter has already synchronized the workers."""
-        self._has_met = True
+    def note_step_barrier(self) -> None:
+        """Skip the next `step_barrier`, because an adapter has already synchronized the workers."""
+        self._has_passed_barrier = True
         self._workers.group.note_variables_shared()
 
-    def meet(self) -> None:
+    def step_barrier(self) -> None:
         """After a step, wait for the main worker and take its variables, if the script needs that.
 
         The workers thus learn of its loss before they begin the next step, whose code they would have
-        to skip. And a successor's ``run.state.best`` is that of the ``best.pt`` which it finds.
+        to skip. And a new main worker's ``run.state.best`` is that of the ``best.pt`` which it finds.
         The small variables are compared first, and if one differs, all are shared. A large one may also
         change alone, as a copy of the best weights does. Each comparison has a `Budget`. If either is
         left out, the main worker's code counts as incomplete, so that its loss would be named.
         """
         workers = self._workers
-        if workers.is_alone or self._has_met or not self._group.meets:
+        if workers.is_alone or self._has_passed_barrier or not self._group.has_step_barriers:
             return
         started = time.thread_time()
         own = self._state.small_variable_checksums(SMALL_BYTES) if self._compares else None

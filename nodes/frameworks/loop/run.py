@@ -496,7 +496,7 @@ class Run:
             script.compare(always=admits)
             script.share_state()
         elif not self._rounds:
-            script.main.meet()
+            script.main.step_barrier()
         if admits:
             script.admit()
 

@@ -598,7 +598,7 @@ class Script:
             if self._needs_checkpoint and place != "epoch_start":
                 checkpoint = True
                 self._needs_checkpoint = False
-            # A successor has skipped the last step's code, so a step must come before any barrier.
+            # A new main worker has skipped the last step's code, so a step must precede any barrier.
             if self.group.must_switch and place in ("step", "loop_end") and not ends_loop:
                 self.main.switch()
             self.group.boundary(self._save, checkpoint=checkpoint, place=place)

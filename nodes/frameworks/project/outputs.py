@@ -125,8 +125,8 @@ class Outputs:
     def protect(self) -> None:
         """Until `repair` is called, upload no changes to the files that earlier main workers closed.
 
-        A successor repeats the script's set-up, which may clear its output directory, or write the
-        header of a table with the mode "w". That must not erase what the run has written since.
+        A new main worker repeats the script's set-up, which may clear its output directory, or write
+        the header of a table with the mode "w". That must not erase what the run has written since.
         """
         self._protected = dict(self._complete)
 

@@ -4,7 +4,7 @@ Only the worker with the newest `MainWorkerTerm` may return files. For example, 
 it uploads ``best.pt``. worker-1 begins its term, receives what was returned so far, and returns a
 better model. When worker-0 wakes up, its upload is refused.
 
-A term whose script has ended has no successor in its attempt. The other workers have skipped the code
+A term whose script has ended is the last in its attempt. The other workers have skipped the code
 under ``is_main``, so they could only report that no file is missing, while the last ones are lost.
 """
 

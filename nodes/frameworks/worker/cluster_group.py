@@ -143,7 +143,7 @@ class ClusterGroup:
         """See `Group.join`."""
         self.joined = True
         description = description.model_copy(update={"identity": self.code.identify()})
-        self._worker.standing.find_restart_obstacle = self.code.describe_edit
+        self._worker.join_status.find_restart_obstacle = self.code.describe_edit
         if self._shares_setup and self._worker.has_claim:
             self._call(partial(self._worker.project.share_setup, self._worker.name))
         self._member = self._call(partial(self._worker.join, description))
@@ -189,7 +189,7 @@ class ClusterGroup:
         if self.joined:
             self._post(self._member.require_main_setup)
         elif not self._worker.has_claim:
-            self._worker.standing.skipped_setup = True
+            self._worker.join_status.skipped_setup = True
 
     def note_main_code(self, *, has_variables: bool = False) -> None:
         """See `Group.note_main_code`."""
@@ -206,14 +206,14 @@ class ClusterGroup:
         """See `Group.require_main_at_end`."""
         self._needs_main = True
 
-    def request_meetings(self) -> None:
-        """See `Group.request_meetings`."""
-        self._post(self._member.main_role.request_meetings, wake=False)
+    def request_step_barriers(self) -> None:
+        """See `Group.request_step_barriers`."""
+        self._post(self._member.main_role.request_step_barriers, wake=False)
 
     @property
-    def meets(self) -> bool:
-        """See `Group.meets`."""
-        return self._member.main_role.meets
+    def has_step_barriers(self) -> bool:
+        """See `Group.has_step_barriers`."""
+        return self._member.main_role.has_step_barriers
 
     @property
     def must_switch(self) -> bool:

@@ -62,7 +62,7 @@ class WorkerPeer:
         dismissal: How the script must end, once that has been decided.
         on_join: Called on the script's thread once it has joined the other workers.
         on_report: Called on the peer's thread with each report, and with the driver's reply.
-        standing: What this process knows about its admission.
+        join_status: What this process knows about its admission.
         has_claim: The result of `claim_main`, or None before there is one.
         settings: The run's settings; valid once `start` has returned.
         files: The worker's files; valid once `start` has returned.
@@ -93,8 +93,8 @@ class WorkerPeer:
         self._connected: Future[str] = Future()
         self._thread = threading.Thread(target=self._main, name="paramserver", daemon=True)
         self._role = ScriptRole(membership.run or "")
-        self.standing = self._role.standing
-        self.standing.is_deferred = restarter.is_deferred
+        self.join_status = self._role.join_status
+        self.join_status.is_deferred = restarter.is_deferred
         self.has_claim: bool | None = None
         self.has_started = False
         self._differs = False
@@ -263,7 +263,7 @@ class WorkerPeer:
         except BaseExceptionGroup as errors:
             raise root_cause(errors) from errors
         if self._restart_with is not None:
-            self._restarter.is_deferred = self.standing.is_deferred
+            self._restarter.is_deferred = self.join_status.is_deferred
             self._restarter.restart(self._restart_with)
 
     async def _connect(self, peer: Peer, run: str | None) -> None:
@@ -275,7 +275,7 @@ class WorkerPeer:
         self._role.scope = WorkerScope(SCRIPT_TASK, setup.run)
         self.settings = ScriptConfig.model_validate_json(setup.settings)
         self.files = WorkerFiles(setup, peer.me.name)
-        self.standing.delivers_files = self.files.shared or not self._membership.by_hand
+        self.join_status.delivers_files = self.files.shared or not self._membership.by_hand
         self.project.connect(ProjectClient(self._link.request))
         if self.project.copy is not None:  # a new copy lacks what `host_first` has prepared
             self.files.lock = self.project.copy.folder / self.files.lock.name
@@ -340,7 +340,7 @@ class WorkerPeer:
                 await self._member.withdraw(self._end.error, differs=self._differs)
         if self._connected.done():  # before a restart, this learns whether the run is over
             directive = await self._send(self._end, last=self._ended)
-            if self._end and self.standing.rejection == "deferred" and directive.end is None:
+            if self._end and self.join_status.rejection == "deferred" and directive.end is None:
                 echo(f"{self._end.traceback}{self._end.error}: trying again at the next epoch")
                 self._restart_with = {}
 
@@ -382,7 +382,7 @@ class WorkerPeer:
             status=output.status if shows_output else "",
             end=end,
             last=last,
-            rejection=self.standing.rejection,
+            rejection=self.join_status.rejection,
             claims_main=claims_main,
             has_started=self.has_started,
         )

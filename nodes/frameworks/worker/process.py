@@ -265,7 +265,7 @@ class _Process:
         A worker that gets another try restarts instead. See `WorkerPeer.end` for ``differs``.
         """
         self._worker.end(end, differs=differs)
-        if self._worker.standing.rejection is not None:
+        if self._worker.join_status.rejection is not None:
             error = f"this worker was turned away: {end.error}"
             end = ScriptEnd(UserError.exit_code, error, end.traceback)
         echo(f"{end.traceback}paramserver: {end.error}")

@@ -178,13 +178,13 @@ class RoleNote(NamedTuple):
         returned_before: If the main worker returns its files to the driver, the step before which all
             have arrived.
         is_leaving: True if the main worker leaves at the next boundary.
-        wants_meetings: True if the workers should wait for the main worker at the end of each step.
+        wants_step_barriers: True if the members should wait for the main worker after each step.
     """
 
     is_main: bool = False
     returned_before: Increment | None = None
     is_leaving: bool = False
-    wants_meetings: bool = False
+    wants_step_barriers: bool = False
 
 
 class MemberProgress(NamedTuple):

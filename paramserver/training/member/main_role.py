@@ -13,12 +13,12 @@ from paramserver.training.member.skipped import SkippedCode
 class MainRole:
     """Exchanges a `RoleNote` in each collective, and reports the gaps in the main worker's work.
 
-    `meets` and `is_leaving` decide whether the workers make a further collective, so all must have the
-    same values. They therefore come from the last collective under the adopted plan, and are False
-    before the first one: a worker that has just joined knows no earlier collective.
+    `has_step_barriers` and `is_leaving` decide whether the workers make a further collective, so all
+    must have the same values. They therefore come from the last collective under the adopted plan, and
+    are False before the first one: a worker that has just joined knows no earlier collective.
 
     Attributes:
-        meets: True if the workers wait for the main worker at the end of each step.
+        has_step_barriers: True if the workers wait for the main worker at the end of each step.
         is_leaving: True if the main worker has announced that it leaves at the next boundary.
         is_at_step_start: True from the boundary before a step until the next collective.
     """
@@ -28,16 +28,16 @@ class MainRole:
         self._skipped = SkippedCode(plan.main)
         self._has_returned_all = False  # until the next check-in
         self._is_new = plan.main != session.me  # until the first collective
-        self._wants_meetings = False
-        self.meets = False
+        self._wants_step_barriers = False
+        self.has_step_barriers = False
         self.is_leaving = False
         self._returned_before: int | None = None  # stays None if files are written in place
         self.is_at_step_start = False
 
-    def request_meetings(self) -> None:
+    def request_step_barriers(self) -> None:
         """Ask for a barrier after each step. The setting ``wait_for_main=false`` turns that off."""
         self._session.join_status.has_main_code = True
-        self._wants_meetings = self._session.spec.waits_for_main
+        self._wants_step_barriers = self._session.spec.waits_for_main
 
     def note_code(self, *, has_variables: bool = False) -> None:
         """Record that the script is at code that only the main worker runs.
@@ -47,7 +47,7 @@ class MainRole:
         self._session.join_status.has_main_code = True
         # Without a barrier, the others would pass this code before they learn of a loss.
         if self.is_at_step_start:
-            self.request_meetings()
+            self.request_step_barriers()
         if not self._session.acts_as_main:
             self._skipped.skip(self._session.step, has_variables=has_variables)
             self._report()
@@ -69,12 +69,12 @@ class MainRole:
         self.is_at_step_start = False
         self._skipped.check_in()
         is_main = self._session.acts_as_main
-        announces = is_main and leaving and self.meets
+        announces = is_main and leaving and self.has_step_barriers
         returned_before = None
         if self._session.join_status.has_main_code and not self._has_returned_all:
             returned_before = self._returned_before
         self._has_returned_all = False
-        return RoleNote(is_main, returned_before, announces, self._wants_meetings)
+        return RoleNote(is_main, returned_before, announces, self._wants_step_barriers)
 
     def receive(self, notes: Mapping[PeerId, RoleNote], main: PeerId | None) -> None:
         """Process the members' notes from a finished collective.
@@ -83,7 +83,7 @@ class MainRole:
         collective, the code that it may not have completed is reported as a gap.
         """
         skipped = self._skipped
-        self.meets = any(note.wants_meetings for note in notes.values())
+        self.has_step_barriers = any(note.wants_step_barriers for note in notes.values())
         self.is_leaving = any(note.is_leaving for note in notes.values())
         if skipped.main is not None and skipped.main in notes and notes[skipped.main].is_main:
             returned_before = notes[skipped.main].returned_before
@@ -99,7 +99,7 @@ class MainRole:
 
     def adopt(self, plan: MemberPlan) -> None:
         """Follow a plan that the workers have adopted at a boundary."""
-        self.meets = False
+        self.has_step_barriers = False
         self.is_leaving = False
         self._follow(plan.main)
 

@@ -130,7 +130,7 @@ class ScriptMember:
         self._offered = start.plan
         self.main_role = MainRole(session, start.plan)
         if session.join_status.skipped_setup:
-            self.main_role.request_meetings()
+            self.main_role.request_step_barriers()
         session.has_preview = False
         session.generation = start.plan.generation
         session.step = session.state.steps
@@ -251,7 +251,7 @@ class ScriptMember:
         Call this when the script reads `is_main` before its first step. Unless this worker is the main
         worker, it has skipped that code, and so cannot become the main worker without a restart.
         """
-        self.main_role.request_meetings()
+        self.main_role.request_step_barriers()
         join_status = self._session.join_status
         if not (self.is_main or join_status.skipped_setup):
             join_status.skipped_setup = True
@@ -397,7 +397,7 @@ class ScriptMember:
         """Return True if the others would begin a step without a main worker if this one left now."""
         role = self.main_role
         has_company = len(self._session.live(self._plan)) > 1
-        return self.is_main and has_company and role.meets and not role.is_leaving
+        return self.is_main and has_company and role.has_step_barriers and not role.is_leaving
 
     async def _hold(self, place: Place) -> Outcome | None:
         """Pause at a boundary until a newer plan lets the members continue, or this worker must exit.
@@ -457,7 +457,9 @@ class ScriptMember:
         session.source = plan.source
         self.main_role.adopt(plan)
         session.report_soon()
-        self._is_admitting = any(plan.members[rank] not in old.members for rank in session.live(plan))
+        self._is_admitting = any(
+            plan.members[rank] not in old.members for rank in session.live(plan)
+        )
         return plan if self._is_admitting else None
 
     async def _ask_to_save(self, purpose: _Purpose) -> bool:
@@ -711,7 +713,7 @@ class ScriptMember:
             self._session.cursor = cursor
 
     def report_seeking(self, is_seeking: bool) -> None:
-        """Report that the script has skipped a batch to catch up or, if False, that it has caught up."""
+        """Report that the script has skipped another batch or, if False, that it has caught up."""
         self._session.set_activity("seeking" if is_seeking else "script")
         self._session.record_progress()
 

@@ -14,10 +14,10 @@ from paramserver.config import SCRIPT_TASK, ScriptRunSpec, WorkerScope
 from paramserver.errors import RunEnded, TryAgain
 from paramserver.training.context import PeerContext, wait_for_primaries
 from paramserver.training.member.interface import StateStore
+from paramserver.training.member.join_status import JoinStatus
 from paramserver.training.member.joining import JoinProtocol
 from paramserver.training.member.member import ScriptMember
 from paramserver.training.member.session import SchedulerSession
-from paramserver.training.member.join_status import JoinStatus
 from paramserver.training.worker.reporter import Reporter
 
 log = logging.getLogger(__name__)
@@ -110,7 +110,9 @@ class ScriptRole:
                 self._member = await _start(session, store(spec))
                 return self._member
             except TryAgain as error:
-                if self.join_status.skipped_setup:  # the run may need this worker as its main worker
+                if (
+                    self.join_status.skipped_setup
+                ):  # the run may need this worker as its main worker
                     raise
                 log.info("joining run %s again: %s", spec.name, error)
             await session.close()

@@ -342,7 +342,7 @@ def test_an_effect_that_only_one_worker_would_have_is_refused(effect: Any, named
 
 
 @pytest.mark.parametrize("root", ["first", "second"])
-def test_a_successor_continues_in_the_first_directory(root: str, tmp_path: Path) -> None:
+def test_a_new_main_worker_continues_in_the_first_directory(root: str, tmp_path: Path) -> None:
     def script(directory: str, strategy: Any) -> Any:
         script_of(TORCH).is_local = False  # as in a worker, whose loggers wait for the run
         logger = CSVLogger(directory)

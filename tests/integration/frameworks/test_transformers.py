@@ -379,7 +379,7 @@ def test_kills_a_newcomer_and_a_resume_change_no_bit_and_no_file(tmp_path: Path)
     assert (tmp_path / state["best_model_checkpoint"]).is_dir()
 
 
-def test_a_successor_continues_in_the_first_directory(tmp_path: Path) -> None:
+def test_a_new_main_worker_continues_in_the_first_directory(tmp_path: Path) -> None:
     def fit(name: str, group: SavingGroup) -> None:
         with new_script(group):
             trainer = cases.language_model(tmp_path / name, max_steps=3)

@@ -113,7 +113,7 @@ def test_saves_skipped_without_a_main(home: Path, in_place: str) -> None:
     assert result["interrupted_files"] == ([] if in_place == "true" else ["log"])
 
 
-def test_the_run_stops_with_a_checkpoint_if_no_successor_is_admitted(home: Path) -> None:
+def test_the_run_stops_with_a_checkpoint_if_no_new_main_worker_is_admitted(home: Path) -> None:
     done = complete(home, "--json", "--workers=2", "--output=out", saving.__file__, "unregistered")
     result = json.loads(done.stdout)
     assert (done.returncode, result["status"]) == (75, "stopped"), done.stderr

@@ -1,4 +1,4 @@
-"""The members of a script's run train on while a newcomer gets ready, but wait for a successor."""
+"""The members train on while a newcomer gets ready, but wait for a new main worker."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_newcomer_that_falls_behind_says_so_and_joins_at_the_start_of_an_epoch()
     assert kinds(run, "deferred", "rejected") == ["deferred"]
 
 
-def test_run_waits_for_a_successor_whose_seek_outlasts_every_timeout() -> None:
+def test_run_waits_for_a_new_main_worker_whose_seek_outlasts_every_timeout() -> None:
     steps = Steps()
     run = lose_main(steps, kills_main_in=5, seek=10.0)
     assert steps.longest > 50

@@ -106,7 +106,7 @@ def test_deposed_main_worker_is_fenced(request_: type, at_end: bool) -> None:
     assert events["fenced requests"]
 
 
-def test_survivors_and_newcomers_have_the_files_of_each_barrier() -> None:
+def test_remaining_members_and_newcomers_have_the_files_of_each_barrier() -> None:
     events = events_of("abc", has_barriers=True, kills_main_in=2, replaced_after=0.1, steps=12)
     assert events["barriers"] > 12
     assert events["joins"]

@@ -113,7 +113,7 @@ def test_main_role_moves_before_its_worker_leaves(script: dict[str, Any]) -> Non
     assert history.run.events["set-ups"] == (2 if script else 0)
 
 
-def test_role_returns_if_the_successor_is_not_admitted() -> None:
+def test_role_returns_if_the_new_main_worker_is_not_admitted() -> None:
     history = train(spares=((0, (MAIN,)),), in_place=False, main_setup=True, spoiled=MID_EPOCH)
     assert history.run.events["rejected newcomers"] == 1
     assert history.required == {history.main[0]} == {history.main[LAST]}
@@ -138,7 +138,7 @@ def test_role_does_not_move_to_a_worker_whose_files_would_be_stranded() -> None:
     def start_by_hand(run: ScriptRun, _: int) -> None:
         for peer in run.peers:
             if isinstance(peer, LaunchedWorker) and peer.current is not None:
-                peer.current.peer.standing.delivers_files = False
+                peer.current.peer.join_status.delivers_files = False
 
     history = train(start_by_hand, spares=((4, (MAIN,)),))
     assert history.required == {history.main[0]} == {history.main[LAST]}

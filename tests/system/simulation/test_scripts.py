@@ -148,7 +148,7 @@ def test_shares_follow_lasting_differences_of_speed(
     assert [last["peer-2"], last["peer-1"]] == shares
 
 
-def test_survivors_of_a_loss_compute_one_part_each() -> None:
+def test_remaining_members_of_a_loss_compute_one_part_each() -> None:
     parts: dict[int, list[int]] = {}
 
     async def crash(run: ScriptRun, member: ScriptMember, step: int) -> None:
@@ -271,7 +271,7 @@ def test_newcomer_that_fails_gets_one_more_try_at_an_epochs_start(
     [(2, 1.5, 1), (3, 100.0, 1), (2, 100.0, 2)],
     ids=["the replacement", "a survivor", "the sole survivor"],
 )
-def test_successor_has_the_set_up_and_closes_the_epoch(
+def test_new_main_worker_has_the_set_up_and_closes_the_epoch(
     workers: int, replaced_after: float, attempts: int
 ) -> None:
     steps = []
@@ -286,15 +286,17 @@ def test_successor_has_the_set_up_and_closes_the_epoch(
 
 
 @pytest.mark.parametrize("obstacle", [None, "train.py has changed"])
-def test_run_stops_with_a_checkpoint_if_no_successor_can_be_admitted(obstacle: str | None) -> None:
+def test_run_stops_with_a_checkpoint_if_no_new_main_worker_can_be_admitted(
+    obstacle: str | None,
+) -> None:
     async def obstruct(run: ScriptRun, member: ScriptMember, step: int) -> None:
-        member._session.standing.find_restart_obstacle = lambda: obstacle
+        member._session.join_status.find_restart_obstacle = lambda: obstacle
 
     run = lose_main(obstruct, spoiled=MID_EPOCH, replaced_after=10.0 if obstacle else 0.1)
     stopped, resumed = run.results
     assert (obstacle or "only at the start of an epoch") in str(stopped.stopped_because)
     assert obstacle or "may lack the same state" in str(stopped.stopped_because)
-    steps = 2 if obstacle else 3  # the successor fails within a step
+    steps = 2 if obstacle else 3  # the new main worker fails within a step
     assert f"-step{steps}-" in str(stopped.checkpoint)
     assert stopped.main_gaps == resumed.main_gaps == [(1, steps - 1)]
 
@@ -305,12 +307,14 @@ def test_run_that_prefers_speed_names_the_steps_without_a_main_worker(
 ) -> None:
     run = lose_main(waits_for_main=False, spoiled=spoiled, work=0.05, replaced_after=1.0)
     (result,) = run.results
-    assert result.main_gaps[0][0] == 0  # no meeting has shown that step to be complete
+    assert result.main_gaps[0][0] == 0  # no barrier has shown that step to be complete
     assert result.main_gaps[-1][1] == last
 
 
 @pytest.mark.parametrize("workers", [3, 4])
-def test_survivor_soon_replaces_a_main_worker_that_is_lost_with_another_host(workers: int) -> None:
+def test_remaining_member_soon_replaces_a_main_worker_that_is_lost_with_another_host(
+    workers: int,
+) -> None:
     times: list[float] = []
 
     async def kill(run: ScriptRun, member: ScriptMember, step: int) -> None:

@@ -1,7 +1,8 @@
 """Tells the script and the trainer whether this worker is the main one.
 
-If the script asks before its first step, the main worker has a set-up of its own, which a successor
-must repeat; see `Script.read_is_main`. The trainer asks all the time, and its questions do not count.
+If the script asks before its first step, the main worker has a set-up of its own, which a new main
+worker must repeat; see `Script.read_is_main`. The trainer asks all the time, and its questions do not
+count.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def in_script_setup(state: Any) -> Iterator[None]:
     """Treat each check for the main worker in this block as one by the user's script.
 
     That includes checks through the fields of ``state``, a ``TrainerState``. After such a check, the
-    main worker's successor must repeat the set-up; see `Script.read_is_main`.
+    next main worker must repeat the set-up; see `Script.read_is_main`.
     """
     original = type(state)
     extend(state, _State, original)

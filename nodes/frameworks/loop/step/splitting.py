@@ -259,7 +259,7 @@ class StepSplitter:
     def _grow(self, step: int, pieces: Sequence[Part]) -> None:
         """Allow larger pieces after these, as far as the memory certainly suffices.
 
-        Large pieces are faster. But if all survivors of a loss ran out of memory, the run would lose
+        Large pieces are faster. But if all remaining members ran out of memory, the run would lose
         the steps since its checkpoint. So the whole peak, with the weights and the optimizer's state,
         is assumed to grow with the examples. That peak is known once a worker has taken two steps.
         """

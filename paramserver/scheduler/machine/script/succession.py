@@ -117,9 +117,7 @@ def review_vacancy(run: ScriptRun, now: float) -> None:
         if silence > min(spec.timeout, spec.recovery_timeout):
             vacancy.restarting = group.confirmed[-1]
             vacancy.since = now
-    elif _has_deferred_new_main(run) and (
-        group.is_holding("step") or group.is_holding("loop_end")
-    ):
+    elif _has_deferred_new_main(run) and (group.is_holding("step") or group.is_holding("loop_end")):
         reason = (
             "the new one can join only at the start of an epoch. A resume from within this epoch "
             "may lack the same state, and then trains differently. Register that state, or let such "

@@ -85,7 +85,7 @@ class ScriptInvariants:
             events["relayed ranges" if server.name == "host" else "direct ranges"] += 1
 
     def _check_returned_file(self) -> None:
-        """Check that a deposed main worker has not overwritten the file of its successor."""
+        """Check that a deposed main worker has not overwritten the file of its replacement."""
         file = Path(LATEST_FILE)
         returned = json.loads(file.read_text()) if file.exists() else []
         if returned < self._returned:
@@ -127,7 +127,7 @@ class ScriptInvariants:
         """Return True if all workers were turned away, except one whose host was down for too long."""
         scenario = self._scenario
         rejected = {
-            one.name for one in self._run.spoiled if one.peer.standing.rejection == "turned_away"
+            one.name for one in self._run.spoiled if one.peer.join_status.rejection == "turned_away"
         }
         others = [one for one in self._run.peers if one.worker and one.name not in rejected]
         return len(others) <= 1 and scenario.replaced_after > scenario.recovery_timeout

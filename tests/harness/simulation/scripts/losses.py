@@ -72,7 +72,7 @@ class HostLosses:
             one
             for one in workers
             if one.name not in names
-            and one.peer.standing.is_confirmed
+            and one.peer.join_status.is_confirmed
             and not self._is_switching(one)
         ]
         self._survivors = [one for one in self._survivors if one.name not in names] + survivors

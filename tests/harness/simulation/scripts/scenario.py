@@ -26,7 +26,7 @@ OTHERS = "the other workers"
 EXAMPLES = 12
 STEPS_PER_EPOCH = 4
 MUCH_LATER = 1.2 * RECOVERY_TIMEOUT
-"""The seconds after which a replacement comes too late to be the successor of the main worker."""
+"""The seconds after which a replacement comes too late to be the new main worker."""
 FAULT_KINDS = (*KINDS, *["crash"] * 6, "freeze", "partition", TERMINATE, TERMINATE)
 CODECS: tuple[CodecName, ...] = ("int4", "top_k", "int8", "bf16")
 MID_EPOCH: tuple[Place, ...] = ("step", "loop_end")
@@ -285,7 +285,7 @@ class ScriptScenario:
         return scenario._with_newcomers(rng) if rng.random() < 0.5 else scenario
 
     def _with_newcomers(self, rng: Random) -> ScriptScenario:
-        """Add failed admissions, successors and rollbacks, in a run that lasts long enough for them."""
+        """Add failed admissions, new main workers and rollbacks, if the run lasts long enough."""
         steps = 3 * STEPS_PER_EPOCH
         has_survivor = self.members.count(WORKER) > 1
         return replace(

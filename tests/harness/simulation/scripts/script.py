@@ -217,7 +217,7 @@ class Script:
         self._group.arrive()
         if self._state.shared:
             self._check_shared(self._state.shared)
-        joined_at = self._worker.peer.standing.joined_at
+        joined_at = self._worker.peer.join_status.joined_at
         self._run.events["resumes" if len(self._group.members) == 1 else "joins"] += 1
         if joined_at in self._scenario.spoiled and self._state.step < self._scenario.steps:
             self._state.weights ^= 1
@@ -299,10 +299,10 @@ class Script:
         group.report_step(StepSummary(step, EXAMPLES, {"loss": 1.0}, 0.1))
         self._state.step += 1
         group.report_cursor(Cursor([step + 1], step + 1))
-        if group.meets:
-            meeting = group.begin("the end of a step", 1, ())
-            while not isinstance(meeting.next(), Total):
-                meeting.finish([b""], 0)
+        if group.has_step_barriers:
+            barrier = group.begin("the end of a step", 1, ())
+            while not isinstance(barrier.next(), Total):
+                barrier.finish([b""], 0)
         group.confirm()
 
     def _barrier(self, step: int) -> None:

@@ -139,7 +139,7 @@ def test_random_numbers_depend_on_neither_a_branch_nor_a_join(three: Threads) ->
 # The main worker decides
 
 
-def test_the_main_workers_state_reaches_its_successor(three: Threads) -> None:
+def test_the_main_workers_state_reaches_its_replacement(three: Threads) -> None:
     def script(name: str) -> Any:
         run = NumpyRun(Model(1))
         run.state.best = None
@@ -269,7 +269,9 @@ def test_the_run_rolls_back_if_nobody_has_run_the_main_workers_code(
         Threads(tmp_path, b=("prepare", 1)).run(script)["b"].result()
 
 
-def test_a_successor_has_the_variables_of_the_last_step_and_their_files(three: Threads) -> None:
+def test_a_new_main_worker_has_the_variables_of_the_last_step_and_their_files(
+    three: Threads,
+) -> None:
     def script(name: str) -> Any:
         run = NumpyRun(Model(1))
         run.state.best = None
@@ -350,7 +352,7 @@ def test_only_a_script_that_reads_is_main_pays_for_it(
     with mock.patch.object(threads.workers["b"], "note_main_code") as note:
         values(threads.run(script))
     assert note.call_count == noted
-    assert threads.workers["b"].meets == (reads_in == "step")
+    assert threads.workers["b"].has_step_barriers == (reads_in == "step")
 
 
 # Admission

@@ -81,7 +81,7 @@ async def test_an_open_file_stays_at_its_captured_version_and_is_named(project: 
 
 
 @pytest.mark.parametrize("host", ["a", "b"])
-async def test_a_successor_gets_the_returned_files_and_fences_its_predecessor(
+async def test_a_new_main_worker_gets_the_returned_files_and_fences_its_predecessor(
     host: str, project: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = Run(project)
@@ -299,7 +299,7 @@ async def test_the_remedy_for_a_script_that_asks_git_works(project: Path) -> Non
     assert not explain_git(error, run.snapshot.manifest)
 
 
-async def test_a_successors_setup_erases_nothing(project: Path) -> None:
+async def test_a_new_main_workers_setup_erases_nothing(project: Path) -> None:
     run = Run(project)
     first, here = await run.main_worker("a")
     files = {"results/best": "model", "loss.csv": "loss\n0.9\n", "starts": "a"}

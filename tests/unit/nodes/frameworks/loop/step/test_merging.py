@@ -41,7 +41,7 @@ def test_each_example_counts_once(initial: int, batches: list[int], expected: li
 
 
 @pytest.mark.parametrize(("use", "expected"), [(0.01, [16]), (0.6, [4] * 4)])
-def test_survivor_computes_larger_pieces_only_if_it_has_room(
+def test_remaining_member_computes_larger_pieces_only_if_it_has_room(
     use: float, expected: list[int]
 ) -> None:
     group = LocalGroup()

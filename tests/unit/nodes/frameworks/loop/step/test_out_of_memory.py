@@ -102,7 +102,9 @@ def test_repeated_step_gets_a_checkpoint_first() -> None:
 
 
 @pytest.mark.parametrize(("fixed", "counts"), [(None, [1, 1, 8, 1]), (1, [1, 1, 1, 1])])
-def test_survivor_finishes_the_step_in_small_pieces(fixed: int | None, counts: list[int]) -> None:
+def test_remaining_member_finishes_the_step_in_small_pieces(
+    fixed: int | None, counts: list[int]
+) -> None:
     group = LocalGroup()
     group.out_of_memory_at = 2
     with new_script(group):
