@@ -402,7 +402,10 @@ class CheckpointLog:
         return max(numbers, default=0)
 
     def _summarize(self, positions: Iterable[LogPosition]) -> dict[LogPosition, Summary]:
-        """Return the intact manifests at ``positions``. Those of the last call are not parsed again."""
+        """Return a summary of each intact manifest at ``positions``.
+
+        The summaries are cached until the next call, so that an unchanged manifest is parsed only once.
+        """
         found = {}
         summaries = {}
         for position in positions:

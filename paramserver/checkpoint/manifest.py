@@ -55,7 +55,10 @@ class SavedRun(FrozenModel):
     @field_validator("progress", mode="plain")
     @classmethod
     def _read_progress(cls, state: Any, info: ValidationInfo) -> Any:
-        """Validate a stored state as that of the run ``spec``, unless that is invalid itself."""
+        """Parse the scheduler's saved state, and check that it fits the field ``spec``.
+
+        The check is skipped if ``spec`` has failed its own validation.
+        """
         if isinstance(state, SavedProgress) or "spec" not in info.data:
             return state
         try:

@@ -10,11 +10,14 @@ from paramserver.checkpoint.manifest import Manifest, Version
 
 SECONDS_PER_DAY = 86400
 PAUSES = tuple(2.0**exponent for exponent in range(-1, 12))
-"""The scales, in seconds, at which a pause between two versions separates two bursts."""
+"""The thresholds, in seconds, from which a pause between two versions starts a new burst of files."""
 FOLDER_DEPTHS = range(1, 5)
-"""The depths at which a change of folder does so. Four cover a year, a month, a day and an hour."""
+"""The folder depths at which a file in another folder starts a new burst.
+
+Four levels cover folders by year, month, day and hour.
+"""
 KEPT_BURSTS = 3
-"""The number of latest bursts, at each scale and depth, whose preceding version stays."""
+"""The number of recent bursts that a rollback can undo, for each of `PAUSES` and `FOLDER_DEPTHS`."""
 
 
 class Retention(NamedTuple):
@@ -81,7 +84,11 @@ def retained(checkpoints: Sequence[Summary], keep: Retention) -> list[Summary]:
 
 
 def _by_age(versions: list[Version], days: int) -> list[Version]:
-    """Return those of the ``versions``, newest first, that `Retention.days` covers."""
+    """Return the versions to keep so that a rollback can go back ``days`` days.
+
+    These are the last version of each day, and those from `_before_bursts`. ``versions`` must list the
+    newest first.
+    """
     if not days:
         return versions[:1]
     last_of_day: dict[float, Version] = {}
@@ -96,13 +103,15 @@ def _by_age(versions: list[Version], days: int) -> list[Version]:
 
 
 def _before_bursts(pairs: Sequence[tuple[Version, Version]]) -> list[Version]:
-    """Return the versions that undo the latest bursts, given pairs of a version and the one before.
+    """Return the versions that a rollback needs in order to undo the latest bursts of files.
 
-    A burst begins after a pause or, since a run that catches up never pauses, with another folder. Each
-    scale has its own places, so no number of short pauses displaces a long one.
+    ``pairs`` has each version with its predecessor, the newest first. A burst begins after a pause. It
+    also begins with another folder, because a run that is catching up never pauses. Bursts are counted
+    separately for each threshold in `PAUSES`, so that many short pauses cannot displace a long one.
 
-    The version after a pause stays too, as the only record of its length. For example, if versions 8
-    to 500 were deleted, the time from 7 to 501 would look like a pause, and displace a real one.
+    The version after a pause is kept too, as the only record of the pause's length. For example, if
+    versions 8 to 500 were deleted, the time from 7 to 501 would look like a pause, and displace a real
+    one.
     """
     kept: list[Version] = []
     consecutive = [(new, old) for new, old in pairs if new.number == old.number + 1]

@@ -127,7 +127,10 @@ def stream_safetensors(
 
 
 def _aligned(sizes: Mapping[str, int]) -> dict[str, int]:
-    """Put sizes that are multiples of 8 first, then those of 4, since the format has no padding."""
+    """Order the tensors in ``sizes`` so that each starts at an aligned offset.
+
+    The format allows no padding, so sizes that are multiples of 8 come first, then multiples of 4.
+    """
     return dict(sorted(sizes.items(), key=lambda item: (-math.gcd(item[1], 8), item[0])))
 
 

@@ -68,7 +68,10 @@ async def write_batches(path: Path, dim: int, batches: AsyncIterator[Batch]) -> 
 
 
 def _writer(path: Path, dim: int) -> Generator[None, Batch | None]:
-    """Write each batch that is sent. None completes the file, and closing earlier discards it."""
+    """Return a generator that writes each batch passed to its ``send`` to a Parquet file.
+
+    Sending None completes the file. Closing the generator before that discards the file.
+    """
     if not os.path.isdir(path.parent) or not os.access(path.parent, os.W_OK):
         raise UserError(f"cannot export to {path}: {path.parent} is not a writable local directory")
     if os.path.exists(path) and not os.path.isfile(path):

@@ -233,7 +233,10 @@ class StepPush:
         return self.result.duplicate and len(self._unanswered) < len(self._squares)
 
     def _is_outdated(self, entry: TableEntry) -> bool:
-        """Return True if another worker may be waiting for these sums at a new primary."""
+        """Return True if a slice's chain has changed since its primary sent an early reply.
+
+        The sums must then be sent again, because another worker may wait for them at the new primary.
+        """
         return any(entry.chain_versions[i] != known for i, known in self._provisional.items())
 
     async def _send_once(self) -> StepOutcome:
@@ -279,9 +282,10 @@ class StepPush:
     def _batches(self, remote: Remote) -> list[list[int]]:
         """Divide the open slices into lists that share a request, in ascending order.
 
-        A table that is cut for many hosts has small slices, but its requests should follow the hosts.
-        So adjacent slices share one if they have the same primary, and return from the same replica.
-        A shard keeps staged and compressed sums slice by slice, so those have requests of their own.
+        A table that is spread over many hosts has small slices, and a request for each would be
+        expensive. Adjacent slices therefore share a request if they have the same primary, and if their
+        weights come back from the same replica. Staged and compressed sums need a request per slice,
+        because a shard stores them slice by slice.
         """
         entry = self._router.entry
         most = BATCH_BYTES // (ITEMSIZE * entry.spec.bounds[1])

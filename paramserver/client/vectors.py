@@ -25,11 +25,9 @@ from paramserver.shard.vectors.messages import (
 )
 
 WEIGHTS = "weights"
+"""The name of the predefined vector that holds the table's weights."""
 GRADIENT = "gradient"
-"""The names of the two predefined vectors.
-
-"weights" is the table's weights. In a solver's run, "gradient" is the last step's summed gradient.
-"""
+"""The name of the predefined vector that holds the last step's summed gradient in a solver's run."""
 
 CLOSE_TIMEOUT = 2.0
 """Seconds that `TableVectors.close` waits for the shards to free the vectors."""

@@ -128,7 +128,11 @@ async def read_held_step(
 
 
 async def _hold(router: Router, search: StepSearch, reader: str, seconds: float) -> None:
-    """Make all slices hold ``search.step`` for ``seconds``, and search for at most as long."""
+    """Ask the slices to keep a step readable for ``seconds``, until all of them keep the same one.
+
+    That step is then ``search.step``. If the slices do not agree within ``seconds``, the function
+    raises `DeadlineExceeded`.
+    """
 
     async def send(call: GroupCall) -> list[int]:
         message = HoldStep(router.table, call.group.refs, search.step, reader, seconds)

@@ -102,7 +102,10 @@ class DaemonProcess:
         return handler(request)
 
     async def _locate_driver(self, address: str) -> str | None:
-        """Let the user's command reach the driver and its status page, and nothing else."""
+        """Return ``address`` if the user's command may connect to it, and otherwise None.
+
+        Only the driver and its status page are allowed.
+        """
         endpoint = self._daemon.endpoint
         if endpoint is not None and address in (endpoint.address, endpoint.status_address):
             return address

@@ -41,12 +41,16 @@ A = TypeVar("A")
 Reports = Mapping[str, DaemonReport]
 
 MAX_REPORT_TIMEOUT = 5.0
-"""Seconds that a round waits for a silent host. The other daemons exit if they are left alone."""
+"""The most seconds to wait for a host's report.
+
+A silent host must not delay the next poll for long, because the other daemons exit if nobody contacts
+them.
+"""
 MAX_EARLIER_TERMS = 16
 
 
 class Membership(NamedTuple):
-    """What the user wants the fields of these names in the `Appointment` to be."""
+    """The hosts and the job that the user wants a run to have. `Appointment` describes the fields."""
 
     hosts: tuple[str, ...]
     outbound: tuple[str, ...] = ()
@@ -101,14 +105,17 @@ class Failover:
         self._warnings: set[str] = set()  # since the run was last healthy
 
     async def locate(self) -> list[str]:
-        """Return the address of the recorded term's host, for `StoredRuns`; or raise `NotReady`."""
+        """Return a list with the address of the driver's host, or raise `NotReady` if there is none."""
         appointment = self._load()
         if appointment is None:
             raise NotReady("the run has not been started")
         return [self._address(appointment.host)]
 
     async def report(self, host: str | None = None) -> DaemonReport | None:
-        """Return the report of ``host`` or the driver's host, if it answers in the recorded term."""
+        """Ask the daemon on ``host``, by default the driver's host, for its report.
+
+        The result is None if the daemon does not answer, or is in another term.
+        """
         appointment = self._load()
         if appointment is not None:
             host = host or appointment.host
@@ -190,11 +197,14 @@ class Failover:
         return any(host != LOCALHOST for host in self._reports)
 
     def _has_slept(self, started: float) -> bool:
-        """Return True if a round has taken longer than its timeouts allow, so its reports are stale."""
+        """Return True if this process seems to have been suspended since the time ``started``.
+
+        Polling the hosts has then taken longer than its timeouts allow, so their reports are stale.
+        """
         return self._now() - started > 2 * (self._timeout + POLL_INTERVAL)
 
     def _revise(self) -> Appointment | None:
-        """Return the recorded appointment, after recording any change of the desired hosts."""
+        """Update the saved `Appointment` to the hosts that the user wants, and return it, if any."""
         appointment = self._load()
         if appointment is None:
             return None
@@ -211,7 +221,7 @@ class Failover:
         return Appoint(appointment)
 
     def _reason_to_move(self, appointment: Appointment) -> str | None:
-        """Return what has happened to the driver's host if a new term must begin now."""
+        """Return the reason why the driver must move to another host now, or None if it need not."""
         for host, one in self._reports.items():
             if one.version[0] > appointment.term:
                 raise LockLost(f"{host} obeys a command that uses a copy of this run's directory")
@@ -335,9 +345,10 @@ class Failover:
 
 
 def _best_host(copies: Mapping[str, CopyInfo], appointment: Appointment) -> str:
-    """Return the host with the most advanced copy.
+    """Return the host that has the most advanced copy of the run.
 
-    The term counts first, so a deposed driver's steps are used only if no later term has left a copy.
+    A later term takes precedence over a later step. The steps of a deposed driver are therefore used
+    only if no later driver has left a copy.
     """
 
     def rank(host: str) -> tuple[int, ...]:

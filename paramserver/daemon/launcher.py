@@ -41,7 +41,7 @@ AdmitHost = Callable[[SurveyedHost], Mapping[str, PeerCommand]]
 
 @dataclass(slots=True)
 class _Host:
-    """One stay of a host in the run. A host that is removed and added again gets a new record."""
+    """The launcher's record of a host. A host that is removed and added again gets a new record."""
 
     name: str
     is_planned: bool  # False if its peers are placeholders, because its resources are unknown
@@ -51,7 +51,7 @@ class _Host:
 
 @dataclass(slots=True)
 class _Process:
-    """The latest request for a peer."""
+    """The command and the last reported state of the process that should run a peer."""
 
     host: _Host
     command: PeerCommand

@@ -200,7 +200,10 @@ class _HostPeers:
             await backoff.sleep()
 
     async def _connect(self, route: str) -> bool:
-        """Return True if ``route`` leads to the driver, and then stop the peers that use another."""
+        """Try to reach the driver at the address ``route``, and return True on success.
+
+        If the route has changed, this host's peers are stopped, because they still use the old one.
+        """
         timeout = self._cluster.timeout if self._tunnel in (None, route) else DIRECT_TIMEOUT
         try:
             await self._pools[route].connection(route, timeout)

@@ -16,7 +16,7 @@ from paramserver.training import InputCache, PinnedStorage, StoredCopy, StoredRu
 from paramserver.training.detached.messages import ReadStates, StoredStates
 
 PIN_ATTEMPTS = 25
-"""How often a state is read until all its files exist. That spans two of the driver's writes."""
+"""The most attempts to pin a run's state with all its files. They span two of the driver's writes."""
 
 
 @dataclass
@@ -28,7 +28,7 @@ class _Reader:
 
 
 class Readers:
-    """A `StoredRunService` that pins states for its clients, under a lease.
+    """Serves a stored run, and keeps the files that a client is reading from being deleted.
 
     A reply may sit in the buffers of a slow SSH connection long after it was sent. A client therefore
     counts as busy for as long as its replies take at `MIN_TRANSFER_RATE`, unless it disconnects or

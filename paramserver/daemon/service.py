@@ -169,7 +169,10 @@ class Daemon:
             self._calls.close()
 
     async def _run_term(self, term: int) -> None:
-        """Work in a term. Its driver and peers have ended when this returns."""
+        """Run this host's tasks until ``term`` ends or the daemon must exit.
+
+        The driver and the peers of that term have ended when this method returns.
+        """
         work = [self._watch_storage()]
         if self._runner is not None:
             earlier = self._runner.appointment.earlier
@@ -263,7 +266,10 @@ class Daemon:
             await asyncio.sleep(POLL_INTERVAL)
 
     async def _announce(self, address: str) -> None:
-        """Tell an earlier term's host about this term, so that it rejoins even without a command."""
+        """Send the current appointment to a former driver's host, retrying until it answers.
+
+        That host can then rejoin the run even if the user's command is not attached.
+        """
         timeout = self._cluster.timeout
         while address != self._address:
             with contextlib.suppress(ParamserverError):
@@ -310,7 +316,7 @@ class Daemon:
                 await self._calls.run(self._replica.stored.request_stop)
 
     async def _keep_peers(self) -> None:
-        """Run peers for each driver in turn, until this host has left the run."""
+        """Run this host's peers, restarting them for each new driver, until the host leaves the run."""
         self._leaving = asyncio.Event()
         while not self._leaving.is_set():
             endpoint = self.endpoint

@@ -23,9 +23,11 @@ def default_shard_memory() -> int:
 AMPLE_OPEN_FILES = 8192
 """Enough file descriptors for a peer's inbound connections, outbound connections and files."""
 MIN_OPEN_FILES = 128
+"""The fewest file descriptors that a peer needs."""
 OPEN_FILES_PER_PEER = 22
-"""The fewest file descriptors that a peer needs: in all, and for each peer on its machine, with which
-it shares several connections and their shared memory.
+"""The file descriptors that a peer needs for each peer on its machine.
+
+Two such peers share several connections, and the shared memory of each connection.
 """
 
 

@@ -26,13 +26,11 @@ from paramserver_kernels.optimizer import state_count
 
 WEIGHTS_TENSOR = "weights"
 MIN_VERSIONS = 2
+"""The number of versions of each slice that a shard may pin even beyond `VERSIONS_BYTES`."""
 MAX_VERSIONS = 256
+"""The most versions of each slice that a shard pins, however small they are."""
 VERSIONS_BYTES = 64 << 20
-"""Limits on the versions of each slice that a shard pins until a checkpoint chooses its version.
-
-The shard pins as many versions as fit in ``VERSIONS_BYTES``, but at least ``MIN_VERSIONS`` and at
-most ``MAX_VERSIONS``.
-"""
+"""The memory for the versions that a shard pins until a checkpoint has chosen one of them."""
 
 
 @dataclass(frozen=True, slots=True)

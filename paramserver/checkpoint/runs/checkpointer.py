@@ -219,10 +219,11 @@ class Checkpointer:
     async def _plan_increment(
         self, log: RunLog, parent: Manifest, version: Version | None
     ) -> Increment | None:
-        """Decide whether the checkpoint after ``parent`` continues its chain, or starts another.
+        """Return the `Increment` for the checkpoint after ``parent``, or None if it needs none.
 
-        A chain grows only while an older one is there to fall back to. A ``version`` that starts a
-        chain has an increment beside its full copy, so that a service need not load all rows again.
+        A checkpoint is incremental only if an older, independent checkpoint exists to fall back to. A
+        follow run's ``version`` has an increment even if it is a full copy, so that a prediction
+        service need not load all rows again.
         """
         may_extend = self._has_two_chains and chains.can_extend(parent)
         if may_extend and (version is None or await self._has_intact_increment(log, parent)):
@@ -230,7 +231,10 @@ class Checkpointer:
         return Increment(parent.folder, None) if version else None
 
     async def _has_intact_increment(self, log: RunLog, manifest: Manifest) -> bool:
-        """Read back a checkpoint's increment. No service could get past a corrupt one in its chain."""
+        """Return True if a checkpoint's increment is intact; otherwise mark the checkpoint as damaged.
+
+        A prediction service could not load any later version that builds on a corrupt increment.
+        """
         files = FolderFiles(self._calls, log.checkpoints, manifest.folder)
 
         async def verify(index: int, stored: StoredSlice) -> None:

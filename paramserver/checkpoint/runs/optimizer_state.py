@@ -27,8 +27,9 @@ from paramserver.shard import COUNTER_WIDTH, ages, counter_stores, stamp, warm_r
 from paramserver_kernels.optimizer import state_count
 
 _DENSE = "state."
+"""The prefix of the names under which a file stores the arrays of the dense optimizer."""
 _STEPS = "steps."
-"""The prefixes of the dense arrays and of the step counts in a file."""
+"""The prefix of the names under which a file stores the optimizers' step counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,9 +173,10 @@ def _add_dense_state(path: Path, checkpoint: Checkpoint) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Columns:
-    """The `RowBlocks` of ``dim`` columns, from ``first`` on, of one row store in a checkpoint.
+    """Reads the columns ``[first, first + dim)`` of a row store in a checkpoint, as `RowBlocks`.
 
-    If ``updates`` is given, the last column is a stamp, and that update count becomes its zero.
+    If ``updates`` is given, the last column holds the update count at which each row was last written.
+    These counts are shifted, so that ``updates`` becomes 0.
     """
 
     checkpoint: Checkpoint

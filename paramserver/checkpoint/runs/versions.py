@@ -80,7 +80,10 @@ class VersionReader:
         return versions
 
     def _is_another_run(self, records: Mapping[LogPosition, Version | None]) -> bool:
-        """Return True if the ``records``, newest first, may be those of a run that was replaced."""
+        """Return True if a new run may have replaced the one from which ``records`` were read.
+
+        The newest version in ``records`` is compared with the manifest that is now at its position.
+        """
         if not records:
             return False
         position = next((at for at, version in records.items() if version), max(records))
@@ -174,5 +177,8 @@ class VersionReader:
 
 @lru_cache(maxsize=1)
 def _version_in(manifest: bytes) -> Version | None:
-    """Return a manifest's record. It is cached, because decoding would take most of an idle poll."""
+    """Return the `Version` in an encoded manifest, or None if it has none.
+
+    The result is cached, because decoding would take most of the time of a poll that finds nothing new.
+    """
     return decode_manifest(manifest).version

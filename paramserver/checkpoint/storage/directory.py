@@ -25,12 +25,15 @@ OnProgress = Callable[[int], None]
 
 STORAGE_FORMAT = StoredFormat("paramserver-storage", version=1, oldest=1)
 MARKER = "paramserver.storage"
+"""The file in the root of an initialized storage that holds the storage's ID."""
 MAX_MARKER_BYTES = 256
-"""The file in the root of an initialized storage that holds its ID, and a bound on its size."""
+"""The most bytes that are read from the `MARKER` file."""
 PART_BYTES = 16 << 20
+"""The size of each part of a multipart upload, unless the file would exceed `MAX_PARTS`."""
 MAX_PARTS = 9000
+"""The number of parts beyond which a multipart upload uses larger parts instead of more."""
 TRANSFERS = 4
-"""A multipart upload's size and number of parts, and how many of them are in memory at a time."""
+"""The number of parts of a multipart upload that are in memory at a time."""
 PART_TIMEOUT = timedelta(seconds=120)
 """The time allowed for sending one part and receiving the reply.
 

@@ -41,7 +41,7 @@ QUIET_FAILURES = 3
 """This many failures in a row cause no warning, because failovers and restores cause a few."""
 MAX_ABANDONED = 16
 MAX_SHUTDOWNS = 8
-"""The number of clean restarts that an idle handle of a versioned table outlasts."""
+"""The number of clean restarts of the cluster that an idle handle of a versioned table survives."""
 
 
 @dataclass(slots=True)
@@ -313,7 +313,10 @@ class _Checkpoint:
         await primaries.end(self._id, self._leaving)
 
     def _shutdowns(self, version: int) -> tuple[CleanShutdown, ...]:
-        """Return `Manifest.shutdowns`, once the table is pinned at ``version``."""
+        """Return the table's recent clean shutdowns, including the current one at ``version``.
+
+        The result is empty unless this checkpoint saves a versioned table for a shutdown.
+        """
         entry = self._entry
         if self._leaving is None or entry.storage is None or not entry.spec.is_versioned:
             return ()

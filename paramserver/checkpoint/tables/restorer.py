@@ -232,7 +232,10 @@ class Restorer:
         return {member.id for member in self.coordinator.members.current.values()}
 
     async def _gone(self, shards: Iterable[Member], holders: Iterable[Holder]) -> set[Member]:
-        """Return those of ``shards`` that are gone for good. A renewed record is a heartbeat."""
+        """Return the unregistered ``shards`` that have exited, or have been silent for too long.
+
+        A shard is not silent as long as it renews its record among the ``holders`` in the storage.
+        """
         now = self._awake.read(self._now())
         registered = self._registered()
         renewals = {holder.member: holder.renewals for holder in holders}

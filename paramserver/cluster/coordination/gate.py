@@ -62,7 +62,9 @@ class SessionGate:
     refusal: str | None = None
 
     async def __call__(self, link: StoreLink, caller: Caller, timeout: float) -> None:
-        """Return at once if this peer may use the session; otherwise hold it for the peer's notice.
+        """Check that this peer may join the cluster with a new session, and block while it may not.
+
+        Meanwhile, the session only holds a notice that tells the cluster why the peer is refused.
 
         Args:
             link: The connection to the store.
@@ -100,7 +102,10 @@ class SessionGate:
     async def _leave_notice(
         self, link: StoreLink, caller: Caller, timeout: float, reason: str
     ) -> None:
-        """Create this peer's notice unless it exists. A member may have the same name as this peer."""
+        """Create an ephemeral znode that tells the cluster why this peer is refused, unless it exists.
+
+        The znode is named after the session, because a member may have the same name as this peer.
+        """
         if (own := self.members.own_info) is not None:
             data = encode(replace(own, refusal=reason).dump())
             create = Create(self.layout.member(f"refused-{caller.session:x}"), data, ephemeral=True)

@@ -247,7 +247,10 @@ def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
 
     The run's minimum and maximum are unknown, so it asks for exactly the workers that it has.
     """
-    candidates, held = ((), ()) if run.paused else _candidates_and_held(view, run)
+    candidates: tuple[str, ...] = ()
+    held: tuple[str, ...] = ()
+    if not run.paused:
+        candidates, held = _candidates_and_held(view, run)
     return Demand(candidates, len(held), None if run.workers is None else len(held), held)
 
 

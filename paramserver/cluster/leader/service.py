@@ -558,7 +558,11 @@ class Leader:
         return current, was_recovered, version
 
     async def _await_probes(self) -> Term | None:
-        """Wait for a new term's first round of probes, or for those of new shards; return the term."""
+        """Wait briefly for the replies to outstanding probes, and return this leader's term.
+
+        A newly elected leader waits for all members. After that, it waits only for shards that have
+        just joined.
+        """
         detector = self.detector
         term = self.coordinator.election.term
         shards = {peer for peer, info in self._members_by_id().items() if "shard" in info.roles}
@@ -574,7 +578,10 @@ class Leader:
     async def _with_members_maps(
         self, current: ClusterMap, replies: Mapping[PeerId, ProbeReply]
     ) -> ClusterMap:
-        """Merge the maps that members have reported in ``replies``, and record who is checked."""
+        """Return ``current`` merged with the maps of the members whose ``replies`` show newer changes.
+
+        The method also records the members whose maps are now accounted for.
+        """
         members = self._members_by_id()
         checked = {self.detector.me, *self._checked, *replies} & members.keys()
         ahead = [
@@ -598,7 +605,7 @@ class Leader:
         return [copy for copy in (from_disk, self._storage_map) if isinstance(copy, ClusterMap)]
 
     def _heard(self, cluster_map: ClusterMap) -> set[PeerId]:
-        """Return the members that are known to have no map which ``cluster_map`` has not seen."""
+        """Return the members that confirm a recovering map, because they know no newer changes."""
         if not cluster_map.recovering:
             return set()
         replies = self.detector.replies.items()

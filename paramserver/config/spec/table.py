@@ -51,10 +51,9 @@ MAX_PHASES = 100
 """The maximum number of phases of an optimizer, which is stored in every cluster map."""
 MAX_TABLE_MICROBATCHES = 65536
 MAX_EMPTY_ROWS_BYTES = 256 << 20
+"""The most memory that a table's sparse tables may take while they are still empty."""
 EMPTY_STORE_BYTES = 2048
-"""The most memory that a table's sparse tables may take while they are still empty, and the fixed
-overhead of one sparse table in one slice. Each also takes the space of one row in every slice.
-"""
+"""The fixed overhead of one sparse table in one slice, in addition to the space of one row."""
 DEFAULT_DENSITY = 0.02
 RUN_TABLE_SUFFIX = "/model"
 """Appended to a run's name to form the name of its table."""
@@ -214,7 +213,8 @@ class Optimizer(Hyperparameters, FrozenModel):
         needs. A ``fixed_rate`` replaces the scheduled rate and its warm-up.
         """
         phase = self.phase_at(update) if self.phases else None
-        schedule, since = (self, update) if phase is None else (phase, update - phase.first)
+        schedule = self if phase is None else phase
+        since = update if phase is None else update - phase.first
         rate = fixed_rate
         if rate is None:
             rate = rate_at(schedule.learning_rate, since, schedule.warmup)

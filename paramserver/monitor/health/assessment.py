@@ -38,8 +38,9 @@ NEARLY_FULL = 0.9
 SLOW_FACTOR = 3.0
 """A link is slow if two other hosts have this multiple of its rate."""
 MIN_UTILIZATION = 0.2
+"""A slow link counts as holding a run back if a shard uses this fraction of its rate."""
 LONG_ROUND_TRIP = 0.02
-"""A slow link holds a run back if a shard uses `MIN_UTILIZATION` of it, or if it adds these seconds."""
+"""A slow link counts as holding a run back if its round trip takes this many extra seconds."""
 
 
 class HealthReport(BaseModel):

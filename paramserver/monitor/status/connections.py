@@ -29,7 +29,10 @@ HEAD_BYTES = 16 * 1024
 MAX_IDLE_BYTES = 64 * 1024
 """A connection that may still hold more than this after a response is not kept alive."""
 MAX_LINES = 256
-"""Data with more lines, as from tiny chunks, is parsed in slices, because each line takes time."""
+"""The most lines of received data that are parsed at once.
+
+Data with more lines, such as a body of tiny chunks, is parsed bit by bit, because each line takes time.
+"""
 SLICE_BYTES = 4096
 SLICE_INTERVAL = 0.002
 """Seconds between two such slices, over all connections."""
@@ -199,7 +202,10 @@ class HttpConnection(web.RequestHandler):
             self._server.free_memory()
 
     def data_received(self, data: bytes) -> None:
-        """Count what arrives, including unfinished headers and pipelined requests."""
+        """Parse or queue received bytes, and charge them to the server's memory limit.
+
+        Unfinished headers and pipelined requests are charged too.
+        """
         if not self.buffered:
             self.buffered_since = self._clock()
         if len(data) > HEAD_BYTES and self._server.closing > MAX_BUFFERED_BYTES // 2:
@@ -230,7 +236,9 @@ class HttpConnection(web.RequestHandler):
             self._charge(len(data) + HEAD_BYTES * (len(self._messages) - queued))
 
     def begin(self, request: web.BaseRequest) -> None:
-        """Stop counting a request's headers, unless they are unusually large.
+        """Mark the start of a request, and stop charging its headers to the memory limit.
+
+        Unusually large headers stay charged.
 
         The limit on connections bounds the memory of one request's headers each. The parser does not
         tell where a request ends, so other bytes, such as the framing of chunks, stay counted. They

@@ -44,8 +44,9 @@ log = logging.getLogger(__name__)
 CLOSE_TIMEOUT = 0.5
 """Seconds to wait for buffered bytes to be sent when closing."""
 MIN_WATERMARK = 64 << 10
+"""The smallest receive low watermark that is worth setting, in bytes; see `MAX_WATERMARK`."""
 MAX_WATERMARK = 448 << 10
-"""The range of the bytes of a large body that the kernel collects before it wakes the event loop."""
+"""The most bytes of a large body that the kernel collects before it wakes the event loop."""
 MAX_PARTIAL_RECORD = 32 << 10
 """An upper bound on the bytes that TLS has taken from the socket, but cannot decrypt yet."""
 

@@ -96,8 +96,9 @@ class _MessageKind:
 STRICT = ConfigDict(strict=True, arbitrary_types_allowed=True)
 
 FAILURE = 5
+"""The message kind of the error reply, which any request may receive."""
 PROGRESS = 10
-"""The message kinds of the error reply and of the progress reply, which any request may receive."""
+"""The message kind of the progress reply, which any request may receive."""
 
 TRANSPORT_KINDS = range(1, 64)
 """The kinds of the messages that a connection handles itself."""

@@ -19,10 +19,9 @@ from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
 TOLERANCE = 0.04
+"""Workers get equal shares unless unequal ones would shorten a step by more than this fraction."""
 TOLERANCE_SECONDS = 0.0005
-"""Workers get equal shares unless unequal shares would shorten a step by more than this fraction plus
-this many seconds.
-"""
+"""The seconds that unequal shares must save per step, in addition to `TOLERANCE`."""
 TRANSFER_NOISE = 8
 """Transfer times within this factor of the median count as equal to it.
 

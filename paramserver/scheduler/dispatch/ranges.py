@@ -214,7 +214,8 @@ class RangeAssigner:
                 unassigned = self.spec.examples - assigned
                 wanted = min(wanted, unassigned // (workers * batch_size))
             work = self._next_range(worker, batch_size, workers, statistics, max(wanted, 1))
-            new, drained = ([], True) if work is None else ([self.grant(*work)], False)
+            drained = work is None
+            new = [] if work is None else [self.grant(*work)]
             worker.reserved += new
         return [AssignedRange(x.number, x.epoch, x.span.start, x.span.stop) for x in new], drained
 

@@ -44,14 +44,18 @@ MAX_LOOKAHEAD = 512
 MAX_OPEN_EPOCHS = MAX_EVENTS // 2
 """Maximum number of epochs with assigned steps, so that one report cannot overflow the journal."""
 MIN_TAKEOVER_SECONDS = 0.5
+"""Waiting workers take over a slow worker's microbatches only if it needs this many more seconds."""
 MIN_TAKEOVER_SPEEDUP = 1.5
-"""Waiting workers take over a slow worker's microbatches only if that worker needs at least this many
-more seconds, and they would finish faster by this factor.
-"""
+"""Waiting workers take over a slow worker's microbatches only if they are faster by this factor."""
 COLD_STEPS = 3
+"""The number of steps at the start of an attempt that count as warm-up.
+
+These steps take several times as long as later ones, and their transfers are not measured yet.
+"""
 MIN_COLD_TAKEOVER_SECONDS = 3.0
-"""An attempt's first steps take several times as long, and its transfers are not measured yet. Between
-hosts, where those take much of a step, a takeover then needs this many seconds instead.
+"""The `MIN_TAKEOVER_SECONDS` during `COLD_STEPS`, if a waiting worker is on another host.
+
+It is longer because transfers between hosts take much of a step.
 """
 
 
@@ -223,7 +227,10 @@ class BspSteps:
 
     @staticmethod
     def _trains_alone(worker: Worker, workers: Workers) -> bool:
-        """Return True if no other worker in use has a measured speed, as while a second one joins."""
+        """Return True if no worker in use except `worker` has a measured speed.
+
+        A second worker that is still joining therefore does not count.
+        """
         return all(other is worker or other.speed is None for other in workers.in_use)
 
     def _next_position(self) -> tuple[int, int] | None:
@@ -425,9 +432,9 @@ class BspSteps:
                 worker.examples += examples
 
     def _microbatch_sizes(self, step: int) -> tuple[range, tuple[int, ...]]:
-        """Return the steps from `step` on that are divided like it, and their microbatches' sizes.
+        """Return a range of steps whose microbatches have the same sizes, and these sizes.
 
-        Both are empty if `step` is not open.
+        The range starts at `step`. Both results are empty if `step` is not open.
         """
         item = self._assignment(step)
         if item is None:

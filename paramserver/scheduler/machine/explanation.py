@@ -18,16 +18,20 @@ from paramserver.scheduler.spares.model import StepModel
 from paramserver.scheduler.spares.policy import Situation
 
 MIN_INTERVAL = 10.0
+"""The fewest seconds of training between two explanations."""
 INTERVAL_PER_WORKER = 1.0
-"""The seconds of training between two explanations. They grow with the run, as the CPU time does."""
+"""The seconds between two explanations per worker, because more workers take longer to analyze."""
 MAX_EXPLANATIONS = 15
 """The number of recent explanations from which the summary takes a typical one."""
 HINT_SECONDS = 30.0
-"""After this much training, advice that two explanations in a row have given is also printed, once."""
+"""The seconds of training after which a run may print advice on its speed.
+
+Advice is printed once, and only if two explanations in a row have given it.
+"""
 
 
 def review_explanation(run: BaseRun, situation: Situation, now: float) -> None:
-    """Explain the run's speed anew, if that is due and its steps are typical."""
+    """Update the explanation of the run's speed if that is due, and no trial is in progress."""
     spec = run.spec
     policy = run.spare_review.policy
     seconds = run.seconds(now)

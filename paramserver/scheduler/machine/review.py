@@ -31,18 +31,23 @@ from paramserver.scheduler.messages import Speed
 from paramserver.scheduler.state.records import Worker
 
 MAX_INTERVAL = 5.0
+"""The longest interval between two reviews, in seconds."""
 INTERVAL_FRACTION = 0.1
-"""Reviews run at intervals of `INTERVAL_FRACTION` of the training time so far, but at least
-every `MAX_INTERVAL` seconds.
+"""The interval between two reviews, as a fraction of the training time so far.
 
-So a new run adapts quickly, and one that has trained for a while ignores a short disturbance.
+A new run therefore adapts quickly, and one that has trained for a while ignores a short disturbance.
 """
 MIN_OVERLOAD = 0.05
+"""A worker counts as overloaded if it delays a step by more than this fraction."""
 FULL_OVERLOAD = 0.15
+"""The delay, as a fraction of a step, from which a review counts fully toward `MIN_REVIEWS`.
+
+A smaller delay counts proportionally less.
+"""
 MIN_REVIEWS = 3
-"""A worker is overloaded if it delays a step by the first fraction. A delay of the second fraction must
-last for `MIN_REVIEWS` reviews, and a smaller one for proportionally more. A review that finds the
-worker `CLEARLY_SLOWER` counts twice.
+"""The number of reviews in a row that must find a worker overloaded before the shares change.
+
+A review that finds the worker `CLEARLY_SLOWER` counts twice.
 """
 MIN_SPEED_RATIO = 1.1
 """The least ratio of the highest speed to the lowest for which the microbatches are adapted."""
@@ -68,7 +73,7 @@ def has_new_speeds(run: BaseRun, workers: list[Worker], step: int, first_step: i
 def review_shares(
     run: BaseRun, workers: list[Worker], speeds: list[Speed], stride: int, suited: int
 ) -> bool:
-    """Count the workers' overloads, and change their planned speeds if one of them has lasted.
+    """Update the planned speeds if a worker has had too large a share for several reviews in a row.
 
     Args:
         run: The run.

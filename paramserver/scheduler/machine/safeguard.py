@@ -15,14 +15,18 @@ from paramserver.scheduler.machine.run import BaseRun
 from paramserver.scheduler.messages import LoneHost, SetSafeguard
 
 OBSTACLE_SECONDS = 300.0
-"""The time after which the driver may be asked again about a host that it has refused."""
+"""Seconds before the driver is asked again about a host that it has refused as the lone host."""
 LINGER_SECONDS = 60.0
+"""Seconds for which the driver goes on protecting checkpoints after the run has left a lone host.
+
+The protection then need not be set up again after a failed trial of the spares.
+"""
 LINGER_STEPS = 20
-"""A safeguard ends once it was not needed for this long, so that it outlasts a trial of the spares."""
+"""The number of steps that must pass, as well as `LINGER_SECONDS`, before the protection ends."""
 
 
 def lone_hosts(run: BaseRun) -> frozenset[str]:
-    """Return the hosts that the driver has not recently refused as the only one in use."""
+    """Return the hosts on which the run may train alone: those not recently refused by the driver."""
     obstacles = run.safeguard.obstacles
     refused = {host for host, (_, until) in obstacles.items() if run.time < until}
     seen = {host for host, _ in run.spare_review.seen.values()}  # a successor may be restarting
@@ -30,7 +34,10 @@ def lone_hosts(run: BaseRun) -> frozenset[str]:
 
 
 def may_train_alone(run: BaseRun, host: str, now: float) -> bool:
-    """Return True if the run's checkpoints would survive ``host``; or else ask the driver for that."""
+    """Return True if the run's checkpoints would survive the loss of ``host``.
+
+    If that is not known yet, the driver is asked to keep the checkpoints elsewhere.
+    """
     if isinstance(run.spec, TableRunSpec) and run.spec.follows:  # it keeps all of its replicas
         return True
     if host not in lone_hosts(run):
@@ -45,7 +52,10 @@ def may_train_alone(run: BaseRun, host: str, now: float) -> bool:
 
 
 def review_safeguard(run: BaseRun, now: float) -> None:
-    """Keep the safeguard while the run has a lone host, and tell the user what a crash would cost."""
+    """Have the driver keep checkpoints elsewhere for as long as the run trains on a single host.
+
+    The function also tells the user what a crash would cost.
+    """
     safeguard = run.safeguard
     host = _current_lone_host(run)
     if host is not None:
@@ -68,7 +78,10 @@ def review_safeguard(run: BaseRun, now: float) -> None:
 
 
 def record_safeguard(run: BaseRun, answer: SetSafeguard, now: float) -> None:
-    """Accept the driver's answer, unless it belongs to an earlier question."""
+    """Record where the driver keeps checkpoints safe from the loss of a lone host, or why it cannot.
+
+    An answer to an earlier request is ignored.
+    """
     safeguard = run.safeguard
     if safeguard.lone is None or safeguard.lone.number != answer.number:
         return

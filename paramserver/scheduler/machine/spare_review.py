@@ -24,8 +24,9 @@ from paramserver.scheduler.spares.reasons import (
 MAX_SWITCH_SECONDS = 600.0
 """A trial whose switch has not taken effect after this long ends without a verdict."""
 ADVICE_INTERVAL = 15.0
+"""Seconds of training between two searches for workers that the user should remove."""
 ADVICE_STREAK = 4
-"""Advice is given once this many searches in a row, `ADVICE_INTERVAL` apart, have found some."""
+"""The number of searches in a row that must find such workers before the user is told."""
 
 
 def review_spares(run: BaseRun, now: float) -> None:
@@ -91,7 +92,7 @@ def _follow_workers(run: BaseRun, now: float) -> bool:
 
 
 def _keep_limits(run: BaseRun, now: float, *, has_lost_host: bool) -> None:
-    """Recall the best spares at once if the workers in use are fewer than the run must keep."""
+    """Put the best spares back to work at once if too few workers or hosts are in use."""
     model = assumed_model(run)
     in_use = _in_use(run)
     limits = spare_limits(run)
@@ -176,7 +177,7 @@ def _situation(run: BaseRun, model: StepModel) -> Situation:
 
 
 def _advise(run: BaseRun, situation: Situation, now: float) -> None:
-    """Say once what the run would gain without the workers that it has to keep."""
+    """Tell the user, once, if the run would be faster without workers that it may not set aside."""
     review = run.spare_review
     if review.advise_at is None or run.seconds(now) < review.advise_at:
         return

@@ -95,14 +95,18 @@ A = TypeVar("A")
 
 
 MIN_DIRECTIVE_DELAY = 0.1
-MAX_DIRECTIVE_DELAY = 0.5
-DIRECTIVE_DELAY_FRACTION = 0.5
-"""Mere progress reaches the driver within this fraction of the training time so far, bounded by these
-seconds.
+"""The seconds for which a new run holds back a directive that only reports progress.
 
-A directive carries the run's whole status, and delays a worker on the same machine by about 3 ms. The
-delay starts short so that a short run shows its progress too.
+The delay starts short so that a short run shows its progress too.
 """
+MAX_DIRECTIVE_DELAY = 0.5
+"""The most seconds for which the scheduler holds back a directive that only reports progress.
+
+Directives are spaced out because each carries the run's whole status, and delays a worker on the same
+machine by about 3 ms.
+"""
+DIRECTIVE_DELAY_FRACTION = 0.5
+"""The delay of a directive that only reports progress, as a fraction of the training time so far."""
 MAX_DRIVER_DELAY = 1.0
 """Seconds for which BSP training waits for a driver that would otherwise miss the ends of epochs."""
 
@@ -392,7 +396,10 @@ class SchedulerService:
             earlier = found
 
     def _broken_links(self) -> list[tuple[PeerId, Member]]:
-        """Return each enabled worker with each primary or reducer that it cannot connect to."""
+        """Return the (worker, shard) pairs in which a worker cannot connect to a primary or reducer.
+
+        Disabled workers are left out.
+        """
         workers = [worker.id for worker in self.run.workers.enabled]
         links = [(peer, name) for peer in workers for name in self._unreachable_from(peer.name)]
         if not links:
@@ -557,12 +564,16 @@ class SchedulerService:
         return response
 
     def _directive_delay(self) -> float:
-        """Return the most seconds for which mere progress is collected into one directive."""
+        """Return the most seconds to hold back a directive that only reports progress."""
         delay = max(DIRECTIVE_DELAY_FRACTION * self.run.seconds(self.run.time), MIN_DIRECTIVE_DELAY)
         return min(delay, MAX_DIRECTIVE_DELAY, self._max_wait / 2)
 
     def _needs_driver(self) -> bool:
-        """Return True if the run waits for its driver, or has more than mere progress to tell it."""
+        """Return True if the driver should get a directive at once.
+
+        That is the case if the run waits for the driver, has a new notice or request for a checkpoint,
+        or is about to drop events that the driver has not seen.
+        """
         return (
             self.run.waits_for_driver or self._news() != self._directed_news or self._driver_lags()
         )

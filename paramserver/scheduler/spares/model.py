@@ -67,7 +67,7 @@ class StepCost(NamedTuple):
 
     @property
     def network(self) -> float:
-        """The part of the step that one host alone would not have."""
+        """The seconds of a step that are spent on communication between hosts."""
         return self.transfer + self.latency
 
 
@@ -158,7 +158,10 @@ class StepModel:
 
 
 def _averaged(old: float, new: float) -> float:
-    """Average out noise, but follow a clear change at once. A value of 0 has not been measured."""
+    """Return the moving average ``old``, updated with the measurement ``new``.
+
+    A clearly different measurement replaces the average. A value of 0 means that nothing was measured.
+    """
     if old / CLEAR_CHANGE < new < old * CLEAR_CHANGE:
         return old + SMOOTHING * (new - old)
     return new or old
@@ -170,7 +173,7 @@ def _leveled(values: list[float]) -> list[float]:
 
 
 def spread_main_work(workers: Mapping[str, WorkerCost], main: str) -> dict[str, WorkerCost]:
-    """Return the costs that a script's workers would have with the role of the worker ``main``.
+    """Return the cost that each of a script's workers would have as the main worker, now ``main``.
 
     Code under ``is_main`` moves with the role, so setting its worker aside does not save that time. The
     run cannot time that code itself. It assumes that no worker would be faster at the main worker's own

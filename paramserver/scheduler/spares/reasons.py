@@ -43,7 +43,7 @@ def describe_change(old: dict[str, str], new: dict[str, str]) -> str:
 
 
 def describe_switch(switch: Switch) -> str:
-    """Return the figures for which a switch is made."""
+    """Explain a switch to the user, with the current and the expected duration of a step."""
     before = format_duration(switch.before)
     after = format_duration(switch.after)
     if switch.motive == "undo":

@@ -12,8 +12,9 @@ MAX_SAMPLES = 9
 WINDOW_SECONDS = 15.0
 """Older samples are dropped, as long as `MIN_SAMPLES` remain."""
 CONVINCING = 0.9
+"""Steps are clearly shorter than a limit if all samples are below this multiple of it."""
 HOPELESS = 2.0
-"""Samples that are all below or above these multiples of a limit need no further ones."""
+"""Steps are clearly longer than a limit if all samples are above this multiple of it."""
 
 
 @dataclass

@@ -339,7 +339,9 @@ class Worker:
 
 @dataclass(slots=True)
 class Safeguard:
-    """What the driver has said about training on a single host; see `machine.safeguard`.
+    """The scheduler's request that the driver keep checkpoints safe from the loss of a lone host.
+
+    See `paramserver.scheduler.machine.safeguard`.
 
     Attributes:
         lone: The current question to the driver.
@@ -358,7 +360,7 @@ class Safeguard:
     obstacles: dict[str, tuple[str, float]] = field(default_factory=dict)
 
     def begin(self, lone: LoneHost | None) -> None:
-        """Replace the question, and forget the last answer."""
+        """Start a request to the driver about the host ``lone``, or end the request if it is None."""
         self.lone = lone
         self.place = None
         self.announced = None

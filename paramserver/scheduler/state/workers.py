@@ -218,7 +218,7 @@ class Workers:
             )
 
     def _is_switching(self, name: str) -> bool:
-        """Return True if the worker ``name`` has last left in a switch, so its return is no news."""
+        """Return True if the worker ``name`` last left the run for a planned restart, not a failure."""
         causes = [why.cause for peer, why in self.evicted.items() if peer.name == name]
         return causes[-1:] == ["switching"]
 

@@ -37,7 +37,10 @@ def next_version(slice_: Slice) -> int:
 
 
 def claim_table(table: ShardTable, slice_: Slice, message: ClaimTable) -> None:
-    """Give `COMMIT_SLICE` the token of a claim, if the conditions of `ClaimTable` hold."""
+    """Make the sender of ``message`` the table's writer, if the conditions of `ClaimTable` hold.
+
+    ``slice_`` must be the table's `COMMIT_SLICE`.
+    """
     if message.if_empty and slice_.current is not None:
         return
     if message.token // WRITER_IDS == slice_.vectors.owner // WRITER_IDS + 1:
@@ -99,7 +102,7 @@ def _is_new(slice_: Slice, message: WriteVersion) -> bool:
 
 
 def _store(slice_: Slice, array: Floats, version: int) -> None:
-    """Make ``array`` a slice's newest weights, after or in place of those that it has."""
+    """Store ``array`` as ``version`` of a slice, replacing any unfinished write of that version."""
     if slice_.current is None:
         slice_.restore([array], 0, 0)
     elif version == slice_.step:
@@ -112,7 +115,10 @@ def _store(slice_: Slice, array: Floats, version: int) -> None:
 
 
 def _record_writer(table: ShardTable, slice_: Slice, token: int, written: int) -> None:
-    """Record and replicate that a slice has the versions below ``written`` from ``token``."""
+    """Record and replicate a slice's writer, which has the fencing token ``token``.
+
+    That writer has written the versions below ``written``.
+    """
     slice_.vectors.open(token)
     slice_.vectors.apply(written, (), {})
     record_vectors(table, slice_)

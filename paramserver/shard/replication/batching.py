@@ -185,7 +185,11 @@ def build_batches(
 def _build(
     local: SliceReplica, issued: ChangeBatch[Change], dedup: DedupLog | None
 ) -> OutgoingBatch:
-    """Attach to a batch its only update, if the successor can replay that, or else what has changed."""
+    """Return the message and the payload with which the batch ``issued`` is sent to the successor.
+
+    If the batch has a single update that the successor can replay, the payload is that update's input.
+    Otherwise it consists of the weights, optimizer state, rows and vectors that have changed.
+    """
     source = local.state
     batch = _sendable(issued)
     if (last := _only_update(source, batch)) is not None:
@@ -197,7 +201,8 @@ def _build(
         )
     body = []
     entries = []
-    if (weights := source.current if _needs_weights(batch) else None) is not None:
+    weights = source.current if _needs_weights(batch) else None
+    if weights is not None:
         previous = source.previous[: _previous_needed(batch)]
         body = [weights.array, *source.share_state(), *(version.array for version in previous)]
     if batch.prev_index is None:

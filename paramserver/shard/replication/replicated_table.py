@@ -32,10 +32,14 @@ from paramserver.shard.table import ShardTable
 from paramserver_kernels.optimizer import state_count
 
 SPARE_ARRAYS = 3 * STEP_LANES
-SPARE_SIZE = 1 << 23
-"""A table's backups keep this many unused arrays, or this many elements if that is more.
+"""The number of unused arrays that a table's backups keep for reuse, however large they are.
 
-Each message in flight needs new weights and Adam state for one large slice, or for several small ones.
+Each message in flight needs three arrays for one large slice: the new weights and Adam's state.
+"""
+SPARE_SIZE = 1 << 23
+"""The total elements up to which a table's backups keep more unused arrays than `SPARE_ARRAYS`.
+
+Small slices need more arrays, because several of them share a message.
 """
 
 

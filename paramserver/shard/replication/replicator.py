@@ -484,7 +484,11 @@ class Replicator:
         return self._store_batches(request, {}, mismatched=False)
 
     def _takes_time(self, batch: SliceBatch) -> bool:
-        """Return True if a batch may have to wait for a map, a compiler, a replay or other rows."""
+        """Return True if a received batch may not be ready to be stored at once.
+
+        It may have to wait for a newer cluster map, for kernels to compile, for the replay of its
+        update, or for large updates of rows.
+        """
         return (
             batch.chain_version > self._view.map.revision
             or batch.prev_index is None

@@ -7,8 +7,9 @@ import numpy as np
 from paramserver.config import Keys
 
 MAX_RECENT_KEYS = 1 << 15
+"""The number of keys that are collected before their duplicates are removed, in about 1 ms."""
 MAX_RECENT_UPDATES = 256
-"""How many keys, or updates, are collected before their duplicates are removed; about 1 ms of work."""
+"""The number of updates after which duplicate keys are removed, even if the keys are few."""
 
 
 class ChangedKeys:

@@ -23,8 +23,9 @@ MISSING = 0
 """The slot number that a lookup returns for an unknown key. This slot never holds a row."""
 MIN_CAPACITY = 64
 REHASH_LOAD = 0.4
+"""The load factor at which rehashing into a larger table starts."""
 MAX_LOAD = 0.6
-"""The load factors at which rehashing into a larger table starts, and at which it must be complete."""
+"""The load factor at which rehashing must be complete."""
 REHASH_RATE = 8
 """The number of entries that are moved to the larger table for each key that is added."""
 _WINDOW = np.arange(1, 9)[:, np.newaxis]

@@ -34,26 +34,22 @@ COUNTER_WIDTH = 2
 The columns are the number of updates that contained the key, and the `stamp` of the last such update.
 """
 STAMP_MASK = (1 << 28) - 1
+"""The bits of a record's last column that hold its *stamp*: the update count of its last write."""
 STAMP_EXPONENT = 3 << 28
-"""The bit layout of a *stamp*, the update count at which a record was last written.
-
-The count is stored in the low 28 bits of the record's last column. The high bits are fixed, so that
-the column is always a normal float32 and never NaN.
-"""
+"""The fixed high bits of a stamp, which make the column a normal float32 and never NaN."""
 MAX_BACKLOG_BYTES = 64 << 20
-MAX_BACKLOG_UPDATES = 256
-"""The most bytes of logs, and the most logs, that a slice keeps only because its successor lacks them.
+"""The most bytes of logs that a slice keeps only because its successor lacks them.
 
-Older redo logs are merged, so that they have each changed row about once.
+Older redo logs are merged, so that they contain each changed row about once.
 """
+MAX_BACKLOG_UPDATES = 256
+"""The most unmerged logs that a slice keeps only because its successor lacks them."""
 MAX_TURN_BYTES = 4 << 20
 """The most bytes of rows that an update handles in one turn of the event loop; about 50 ms if new."""
 MIN_SWEEP = 256
+"""The number of slots that every update examines for expired rows."""
 SWEEP_RATE = 8
-"""How many slots an update examines for expired rows.
-
-It examines ``MIN_SWEEP`` slots, plus ``SWEEP_RATE`` for each row that it writes.
-"""
+"""The number of further slots that an update examines for each row that it writes."""
 
 
 def fits_one_turn(size: int) -> bool:
@@ -178,7 +174,10 @@ class _MergedLog(NamedTuple):
 
 
 class _Chunk(NamedTuple):
-    """The records ``after`` that update ``n`` has yet to write, and their part of its undo log."""
+    """A part of the large update ``n`` that has not been written to its row store yet.
+
+    ``after`` has the new records, and ``before`` has the old ones for the undo log.
+    """
 
     n: int
     store: int
@@ -379,7 +378,10 @@ class RowPartition:
             self._track(before)
 
     def _track(self, blocks: Sequence[RowBlock]) -> None:
-        """Record an update's keys. Give up once they outnumber the rows, which bounds their memory."""
+        """Record which keys an update has changed, for the next incremental checkpoint.
+
+        To bound the memory, tracking stops once there are more changed keys than rows.
+        """
         for changed, block in zip(self.changed, blocks, strict=True):
             changed.add(block.keys)
         if sum([changed.settled for changed in self.changed]) > sum(map(len, self.stores)):

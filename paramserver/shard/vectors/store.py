@@ -15,17 +15,18 @@ from paramserver.rpc import Limits
 from paramserver.shard.replication.messages import VectorInfo, VectorsState
 
 WEIGHTS = 0
+"""The reserved vector ID of the slice's weights."""
 GRADIENT = 1
-"""Reserved vector IDs: the slice's weights, and the summed gradient of its last closed step."""
+"""The reserved vector ID of the summed gradient of the slice's last closed step."""
 MAX_VECTORS = 64
 """Maximum number of solver vectors per slice."""
 MAX_SLICE_BYTES = Limits().body - (32 << 20)
-RESERVED_ARRAYS = 4
-"""Limits that keep a slice with all its vectors small enough to be replicated in one frame.
+"""The most bytes in all of a slice's arrays, so that the slice can be replicated in one frame.
 
-``MAX_SLICE_BYTES`` is the maximum size of all of a slice's arrays. It leaves 32 MiB of the frame for
-other slices. ``RESERVED_ARRAYS`` is the number of arrays set aside for the weights and other state.
+It leaves 32 MiB of the frame for other slices.
 """
+RESERVED_ARRAYS = 4
+"""The number of arrays within `MAX_SLICE_BYTES` that are reserved for the weights and other state."""
 
 
 class SliceVector(NamedTuple):

@@ -57,7 +57,7 @@ from paramserver.training.transfer import MAX_REQUESTS, OnProgress, RangedTransf
 NOTICE_AFTER = 3.0
 """Seconds after which the user is told about a failing request. A switch of shards takes less."""
 MAX_TAIL_BYTES = 256 << 10
-"""The largest read that may overtake the transfer of a model."""
+"""The most bytes that are read with `ReadTail`, which does not wait behind the transfer of a model."""
 
 
 class RunUnreachable(NotReady):
@@ -176,7 +176,11 @@ class StoredRuns:
     async def _adopt(
         self, run: str, files: Mapping[str, Callable[[], bytes] | Path]
     ) -> tuple[set[FilePart], dict[str, tuple[FilePart, ...]]]:
-        """Let the host take inputs from its cache. Return those parts, and the files that are whole."""
+        """Ask the host to take a run's input files from its cache, so that they need no upload.
+
+        The result is the set of the parts that were in the cache, and the parts of each completely
+        cached file by its name.
+        """
         loop = asyncio.get_running_loop()
         parts = {name: await loop.run_in_executor(None, _parts_of, files[name]) for name in files}
         cached = {part for one in parts.values() for part in one}

@@ -225,7 +225,7 @@ class StoredCopy:
             await self.call(path.unlink)
 
     def _is_new(self, key: str) -> bool:
-        """Return True if the copy lacks a file, and then count on the caller to download it."""
+        """Return True if the caller must download the file ``key``, which then counts as present."""
         if key in self._present:
             return False
         self._present.add(key)

@@ -301,7 +301,7 @@ class BaseDriver(ABC):
         await self._begin_attempt()
 
     async def _update_minimums(self) -> None:
-        """Tell the leader if a queued run no longer waits for the peers that it was submitted with."""
+        """Resubmit a queued run's specification if its minimum of workers or shards has changed."""
         spec = self._spec
         minimums = (spec.min_workers, spec.min_shards)
         if minimums != self._submitted_minimums and self._peer.view.map.queued(spec.name):
@@ -521,7 +521,7 @@ class BaseDriver(ABC):
 
     @abstractmethod
     def _microbatch_settings(self, current: int, wanted: int) -> tuple[str, str]:
-        """Return how the user has set the ``current`` microbatches, and can set the ``wanted`` ones."""
+        """Return the user's settings, as text, for ``current`` and for ``wanted`` microbatches."""
 
     def _record_failure(self, since: float | None, error: ParamserverError) -> float:
         """Record a failed request, and return the time of the first of the consecutive failures.

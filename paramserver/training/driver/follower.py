@@ -257,7 +257,7 @@ class FileFollower:
         done = None
         if self.newest is not None and self.newest.version is not None:
             version = self.newest.version
-            name = version.file and escape_controls(version.file)
+            name = None if version.file is None else escape_controls(version.file)
             path = self.newest.directory
             done = VersionDone(
                 version.number, name, version.score, version.restored_from, str(path.absolute())

@@ -77,7 +77,7 @@ def with_valid_weight(result: StepResult, what: str) -> StepResult:
 
 
 def _measured(result: StepResult, update: Floats) -> StepResult:
-    """Return ``result`` with the norm of ``update``, and as not finite if that has NaN or infinity."""
+    """Return a copy of ``result`` whose ``norm`` and ``finite`` describe the array ``update``."""
     norm = euclidean_norm(update)
     return replace(result, finite=not math.isnan(norm), norm=norm)
 
@@ -308,7 +308,10 @@ class ComputeThread:
         return self._checked(result)
 
     def _checked(self, result: StepResult, info: MicrobatchInfo = FULL_BATCH) -> StepResult:
-        """Return a training result with a valid weight, or raise `UserError` if the run takes none."""
+        """Validate the loss weight of a training result, if it has one, and return the result.
+
+        The method raises `UserError` if the weight is invalid, or if the run does not support weights.
+        """
         spec = self._spec
         if result.weight is None or not result.finite:
             return result

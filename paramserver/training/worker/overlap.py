@@ -84,7 +84,10 @@ class Overlap:
                 arrival.set_result(None)
 
     def wait_for_weights(self, start: int, stop: int) -> None:
-        """Block until the weights have arrived, which the push that receives them bounds in time."""
+        """Block until the weights ``[start, stop)`` have arrived.
+
+        The wait needs no timeout, because the push that receives the weights has one.
+        """
         if self._arrivals:
             for index in self._slices(start, stop):
                 if not self._arrivals[index].done():

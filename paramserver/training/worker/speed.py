@@ -8,20 +8,18 @@ from statistics import median_low
 from paramserver.scheduler.messages import Speed
 
 MIN_SAMPLES = 3
+"""The number of samples that an estimate keeps, however old they are."""
 MAX_SAMPLES = 31
+"""The most samples that an estimate uses."""
 SAMPLE_SECONDS = 2.0
-"""An estimate uses the samples of the last `SAMPLE_SECONDS`, but at least `MIN_SAMPLES` of them.
-
-It never uses more than `MAX_SAMPLES`.
-"""
+"""The age in seconds at which a sample is dropped, as long as `MIN_SAMPLES` remain."""
 MIN_WARMUP_SECONDS = 0.25
-MAX_WARMUP_SECONDS = 1.0
-"""How long a worker must compute before its estimate is warm, which means reliable.
-
-The minimum applies once there are `MIN_SAMPLES` samples, and the maximum while there are fewer.
+"""The seconds for which a worker must compute before its estimate is warm, which means reliable.
 
 The first microbatches of a process take several times as long, for page faults and cold caches.
 """
+MAX_WARMUP_SECONDS = 1.0
+"""The seconds after which an estimate is warm even with fewer than `MIN_SAMPLES` samples."""
 
 
 class _Samples:

@@ -30,8 +30,9 @@ from paramserver.launch.managers.slurm.nodes import (
 )
 
 MIN_QUERY_INTERVAL = 1.0
+"""The shortest interval between calls of ``squeue``, in seconds."""
 MAX_QUERY_INTERVAL = 30.0
-"""The seconds between calls of ``squeue``, which grow while no job changes its state."""
+"""The seconds up to which the interval between calls of ``squeue`` grows while no job changes."""
 SPREAD_TIMEOUT = 20.0
 """Seconds for which a queued job is restricted to half of the nodes, in order to spread the peers over
 several hosts.

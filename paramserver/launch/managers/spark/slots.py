@@ -70,7 +70,13 @@ def task_size(settings: Settings, cpus: int, gpus: float) -> TaskSize:
     if cpus <= default.cpus and gpus <= default.gpus:
         return default
     if is_local(settings):
-        key, value = ("spark.task.cpus", cpus) if cpus > default.cpus else (TASK_GPUS, gpus)
+        value: float
+        if cpus > default.cpus:
+            key = "spark.task.cpus"
+            value = cpus
+        else:
+            key = TASK_GPUS
+            value = gpus
         raise UserError(f"Spark's local mode has no resource profiles: set {key}={value:g}")
     return TaskSize(max(cpus, default.cpus), gpus)
 

@@ -89,7 +89,10 @@ class Installer:
         shutil.rmtree(self._scratch)
 
     def _write(self, name: str, lines: Sequence[str]) -> str:
-        """Write a file for the installer. As an argument, a URL's password would be public."""
+        """Write ``lines`` to a temporary file for pip or uv, and return the file's path.
+
+        On the command line, a password in a URL would be visible to the host's other users.
+        """
         file = self._scratch / name
         text = "".join(f"{line}\n" for line in lines)
         file.write_text(text.replace(ARCHIVES_URL, self._scratch.as_uri()), "utf-8")
@@ -107,7 +110,10 @@ class Installer:
         return [python, "-m", "pip", "install", "--no-input", "--no-user", "--no-compile"]
 
     def _create_with_uv(self, pythons: Sequence[str]) -> None:
-        """Let uv find or download another Python. A host without uv gets it for only this purpose."""
+        """Create the environment with the first of ``pythons`` that uv can find or download.
+
+        If the host lacks uv, it is first installed into a temporary directory.
+        """
         uv = self._uv or str(self._scratch / "uv/bin/uv")
         command = [uv, "venv", "--no-project", "--allow-existing", str(self._directory)]
         for python in pythons:

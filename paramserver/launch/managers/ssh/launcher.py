@@ -166,7 +166,10 @@ class _Host:
         )
 
     def _check_direct(self, connection: AgentConnection) -> None:
-        """Raise `NotReady` if a host that has missed the survey would need a tunnel."""
+        """Raise `NotReady` if a host that was down at the run's start can be reached only by SSH.
+
+        A run that has started with direct connections cannot add a tunnel later.
+        """
         driver = self._plan.driver
         job = self._job
         if driver is None or self._name not in self._plan.down or job.config.ssh.tunnel is False:

@@ -120,7 +120,10 @@ def _announce(project: ProjectDependencies, config: SshConfig, versions: Mapping
 def _versions(
     wanted: Sequence[Requirement], constraints: Sequence[Requirement], project: ProjectDependencies
 ) -> Mapping[str, str]:
-    """Return the locked versions, and the installed ones of the rest, without local labels.
+    """Return the version that the hosts should install of each package, by the package's name.
+
+    A version comes from the lock file, or else from this machine. Local labels such as ``+cu126`` are
+    removed.
 
     A version that a requirement forbids is left to the installer. An installed dependency that its
     parent pins is left to that parent, because it may belong to the build. For example, the user's

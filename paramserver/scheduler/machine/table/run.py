@@ -157,7 +157,10 @@ class TableRun(BaseRun):
 
     @property
     def _should_validate_start(self) -> bool:
-        """True if the weights are those of a warm start, which no later epoch may be able to beat."""
+        """True if the initial weights of a warm start still have to be validated.
+
+        They are a candidate for the best model, because training may only make them worse.
+        """
         spec = self.spec
         is_candidate = spec.warm_start and spec.validation_examples > 0 and not spec.pretraining
         return (
@@ -196,7 +199,7 @@ class TableRun(BaseRun):
     # Spares
 
     def set_spares(self, spares: dict[str, str], now: float) -> None:
-        """Replace the run's spares, and divide the steps that no worker has reached anew.
+        """Replace the run's spares, and redistribute the steps that no worker has reached yet.
 
         A new spare finishes the window that it has begun. A returning worker is calibrated like a
         newcomer, because its old speed may be the very reason why it got no share.
@@ -384,7 +387,7 @@ class TableRun(BaseRun):
             self._complete(now)
 
     def _complete(self, now: float) -> None:
-        """End a run that has trained and tested. In a follow run, that was only the first fit."""
+        """Finish a run after its training and its test. A follow run waits for new files instead."""
         if not self.spec.follows:
             self.finish("done", now)
             return

@@ -160,7 +160,10 @@ class Bursts:
     # On the compute thread
 
     def _compute(self, burst: Burst) -> None:
-        """Take steps until the burst's time is up, or somebody needs the table as it is."""
+        """Compute and apply a burst's steps, for about `BURST_SECONDS` at most.
+
+        The burst ends early if a result is not finite, or if its transaction asks to be committed.
+        """
         transaction = burst.transaction
         deadline = burst.started + BURST_SECONDS
         with transaction.working_in(self._weights):

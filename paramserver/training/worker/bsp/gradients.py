@@ -157,7 +157,8 @@ class StepGradients:
             raise StepAbandoned
         self._to_compute -= 1
         ahead = self._adopt_ahead(window, info)
-        out, overlap = (ahead.out, ahead.overlap) if ahead else (self._acquire(), None)
+        out = ahead.out if ahead else self._acquire()
+        overlap = ahead.overlap if ahead else None
 
         def compute() -> Awaitable[tuple[StepResult, Rows, float]]:
             if ahead is not None:
@@ -189,7 +190,10 @@ class StepGradients:
     def _staging(
         self, overlap: Overlap, overlapped: Overlapped, pushed: Sequence[Span], last: list[Floats]
     ) -> AbstractAsyncContextManager[None]:
-        """Return a context that stages a push's sums. The unfinished one is the sum of ``last``."""
+        """Return a context in which the sums of the subtrees ``pushed`` are sent ahead, slice by slice.
+
+        One subtree is still being computed. Its gradient will be the sum of the arrays ``last``.
+        """
         summands = [
             [self._sums[s].values] if s in self._sums else last
             for s in sorted(pushed, key=lambda span: span.start)  # as the push lists them

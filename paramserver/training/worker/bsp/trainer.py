@@ -37,10 +37,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 MAX_CALIBRATION_SECONDS = 1.5
+"""A calibration repeats its microbatch only if it is expected to end within this many seconds."""
 MAX_RECALIBRATION_SECONDS = 0.75
-"""A calibration repeats its microbatch only if it is expected to end within this time. The second limit
-applies once the worker has trained, because it then needs less time to warm up.
-"""
+"""The time limit of a calibration once the worker has trained, and so needs less time to warm up."""
 
 
 @dataclass(eq=False, repr=False)
@@ -130,7 +129,7 @@ class BspTrainer(Trainer):
     # Reports
 
     def _payload(self) -> int:
-        """Return the bytes of the dense weights, or of their gradient, in transit."""
+        """Return the bytes of one transfer of the dense weights or gradient, after any compression."""
         table = self.spec.table
         if table.compression is None:
             return table.size * ITEMSIZE

@@ -103,7 +103,10 @@ def source_directories() -> dict[str, Path]:
 
 
 def portable_url(name: str, allowed: SpecifierSet | None = None) -> str | None:
-    """Return the commit or the pure wheel from which an ``allowed`` version was installed, if any."""
+    """Return the URL of the git commit or pure-Python wheel from which a package was installed.
+
+    The result is None if the package has another origin, or if its version is not ``allowed``.
+    """
     installed = find(name)
     if installed is None or (allowed and not allowed.contains(installed.version, prereleases=True)):
         return None
