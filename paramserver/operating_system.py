@@ -110,13 +110,16 @@ def find_gpus() -> tuple[str, list[str] | None]:
 
 
 def _visible_gpus(variable: str) -> list[str]:
-    """Return the IDs in a variable. As in CUDA, an invalid one also hides all that follow it."""
+    """Return the GPU IDs in an environment variable such as ``CUDA_VISIBLE_DEVICES``.
+
+    As in CUDA, the list ends at the first invalid ID.
+    """
     names = os.environ[variable].replace(" ", "").split(",")
     return list(takewhile(lambda name: name[:1].isdigit() or name[:4] in ("GPU-", "MIG-"), names))
 
 
 def _count_nvidia_gpus() -> int:
-    """Ask NVIDIA's tool, because WSL 2 has no device files. Without the tool, count those files."""
+    """Count NVIDIA's GPUs with ``nvidia-smi``, or else by their device files, which WSL 2 lacks."""
     for program in NVIDIA_SMI:
         with contextlib.suppress(OSError, subprocess.SubprocessError):
             listing = subprocess.check_output(

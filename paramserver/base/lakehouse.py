@@ -1,4 +1,4 @@
-"""Recognizes the folders in which only a log says which files count, and reads Spark's log.
+"""Recognizes tables whose valid files are listed in a transaction log, and reads Spark's log.
 
 A Delta, Hudi or Iceberg table keeps the files of its earlier versions, and the file sink of a Spark
 stream keeps those of failed batches. Reading all files would succeed, and give the wrong rows.

@@ -74,7 +74,10 @@ class SerialExecutor(Executor):
 
 @atexit.register
 def _join_threads() -> None:
-    """Finish all calls, because the interpreter may crash if it ends during a call into a driver."""
+    """Wait for the calls of all executors to finish before the interpreter exits.
+
+    The interpreter may crash if it exits while a thread is inside a device driver.
+    """
     for executor in [*_EXECUTORS]:
         executor.shutdown(wait=False)
     for thread in [*_THREADS]:

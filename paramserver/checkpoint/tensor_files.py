@@ -30,7 +30,7 @@ from paramserver.operating_system import MAP_UNRESERVED
 
 COPY_BYTES = 4 << 20
 MAX_HEADER_BYTES = 100_000_000
-"""The limit that the format sets."""
+"""The largest header that the safetensors format allows."""
 MAX_RESIDENT_BYTES = 32 << 20
 """The size of the largest `TensorCopy` that is in memory. A larger one is in a temporary file."""
 DTYPES: dict[str, np.dtype[Any]] = {
@@ -52,7 +52,10 @@ class TensorInfo(NamedTuple):
 
 
 class _Entry(BaseModel):
-    """A tensor in a header. The first number in the name of its type is the bits of an element."""
+    """The description of one tensor in the header of a safetensors file.
+
+    The first number in ``dtype``, as in "F32", is the number of bits per element.
+    """
 
     dtype: Annotated[str, Field(pattern=r"^(BOOL|[A-Z]{1,2}[1-9][0-9]?(_[A-Z0-9]{1,10})?)$")]
     shape: Annotated[tuple[_Size, ...], Field(max_length=32)]

@@ -38,7 +38,7 @@ class PartialMap(ClusterMap):
 
 
 def parse_client_map(document: object) -> ClusterMap:
-    """Parse a map that a client has received. That of a newer release may give a `PartialMap`.
+    """Parse a client's cluster map. A map from a newer release may be returned as a `PartialMap`.
 
     Raises:
         VersionMismatch: Even the keys that this release knows are not a valid map.

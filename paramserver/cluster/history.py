@@ -123,7 +123,10 @@ def _unseen(cluster_map: ClusterMap, other: ClusterMap) -> list[str]:
 
 
 def _held_tables(cluster_map: ClusterMap, me: PeerId) -> list[str]:
-    """Return the tables of which, or of whose run's scheduler, the peer ``me`` is a replica."""
+    """Return the names of the tables of which the peer ``me`` holds a replica.
+
+    A replica of a run's scheduler counts as a replica of the run's table.
+    """
     owners = (c.owner for c in cluster_map.chains if any(one.id == me for one in c.all_members))
     names = (name if kind == "table" else cluster_map.runs[name].tables[0] for kind, name in owners)
     return sorted({*names})

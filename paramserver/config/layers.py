@@ -174,7 +174,7 @@ def given_twice(name: str, first: object, second: object) -> ConfigurationError:
 
 
 def _is_same(one: object, other: object) -> bool:
-    """Compare two values of a key. An option may have as a path what ``--set`` has as a string."""
+    """Return True if two values of a key are equal. A path is equal to the string that spells it."""
     if isinstance(one, PurePath) or isinstance(other, PurePath):
         return PurePath(str(one)) == PurePath(str(other))
     return one is other or one == other

@@ -154,7 +154,10 @@ class DriverRunner:
             await self._changes.until(lambda: self._is_submitted, POLL_INTERVAL)
 
     async def _begin_tenure(self) -> RunState | None:
-        """Return the state for the next driver, or None if none should start now."""
+        """Claim the run's next tenure, and return the state with which its driver starts.
+
+        The result is None if no driver should start now.
+        """
         stored = self._replica.stored
         call = self._replica.call
         state = await call(stored.state)

@@ -1,4 +1,4 @@
-"""The user's command's side of a run on its hosts: it decides which host runs the driver.
+"""Decides, in the user's command, which SSH host runs the driver, and replaces a lost one.
 
 The hosts hold no election. The command that has the lock of the run's directory is the only arbiter;
 its record is the only authority. The invariant is that each term has one host, and that a command

@@ -84,7 +84,7 @@ class DaemonLogin:
 
     @property
     def has_ended(self) -> bool:
-        """True if there will be no further attempt. It raises what the thread did not expect."""
+        """True if the thread has stopped trying to log in. An unexpected error of it is raised here."""
         if not self._serving.done():
             return False
         self._serving.result()
@@ -92,7 +92,11 @@ class DaemonLogin:
 
     @property
     def is_down(self) -> bool:
-        """True if the host has just vanished from a network on which this machine has stayed."""
+        """True if the host has probably failed, as opposed to this machine's own connection.
+
+        That is assumed if there is no route to a host that has answered recently, although this machine
+        still has the same address.
+        """
         recently = 2 * (self._settings.cluster.recovery_timeout + SILENCE_TIMEOUT)
         has_no_route = self.error is not None and self.error.detail.get("no_route")
         if has_no_route and self.host.address and time.time() - self._heard_at < recently:

@@ -99,7 +99,7 @@ class CopyInfo(NamedTuple):
 
 @message(8002)
 class DaemonReport:
-    """What a daemon knows. Only the driver's host sets the fields from ``drives`` on.
+    """A daemon's status. Only the driver's host sets ``drives`` and the fields after it.
 
     Attributes:
         version: The `Appointment.version` that it obeys.

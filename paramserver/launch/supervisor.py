@@ -148,7 +148,10 @@ class Supervisor:
             await asyncio.shield(stopped)
 
     def add(self, names: Collection[str], workers: Collection[str]) -> None:
-        """Supervise further peers, which the launcher starts by itself. Some are ``workers``."""
+        """Also supervise the peers ``names``, which the launcher starts by itself.
+
+        Those that are not listed in ``workers`` are shards.
+        """
         self._workers = self._workers.union(workers)
         self._shards = self._shards.union(names) - self._workers
 

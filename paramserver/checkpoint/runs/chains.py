@@ -121,7 +121,10 @@ def _read_layer(checkpoint: Checkpoint, index: int, store: int, layer: int) -> I
 
 
 def _merge(layers: Sequence[Iterator[RowBlock]]) -> Iterator[RowBlock]:
-    """Merge streams of ascending, non-empty blocks. The first stream that has a key decides."""
+    """Merge streams of non-empty blocks with ascending keys into one such stream.
+
+    If several streams have a key, its record is taken from the first of them.
+    """
     firsts = {layer: next(layer, None) for layer in layers}
     heads = {layer: block for layer, block in firsts.items() if block is not None}
     del firsts  # or the first blocks would stay in memory until the end

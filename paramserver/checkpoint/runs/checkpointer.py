@@ -398,7 +398,10 @@ class Checkpointer:
 
 
 def _has_record(manifest: Manifest, version: Version) -> bool:
-    """Return True if an earlier try has committed ``version`` with this manifest."""
+    """Return True if ``manifest`` already records ``version``, apart from its number and time.
+
+    That is the case if an earlier try has committed the version.
+    """
     stamp = {"number": version.number, "time": version.time}
     return manifest.version is not None and manifest.version.model_copy(update=stamp) == version
 

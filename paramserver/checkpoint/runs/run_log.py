@@ -1,4 +1,4 @@
-"""A driver's right to add checkpoints to a run's log. All calls block."""
+"""Adds a driver's checkpoints to a run's log, and fences earlier drivers. All calls block."""
 
 from __future__ import annotations
 

@@ -264,7 +264,7 @@ def refuse_remains(run: Path, *, foreign: bool = False) -> None:
 
 
 def _some(names: Sequence[str]) -> str:
-    """Return the last few names, and the number of the others."""
+    """Join the last `MAX_NAMED` names for a message, followed by "and N more" if there are others."""
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[-MAX_NAMED:]) + more
 
@@ -379,7 +379,10 @@ def _unusable(
 def _announce_fallback(
     checkpoint: Checkpoint, damage: Mapping[LogPosition, BadCheckpoint], *, has_settings: bool
 ) -> None:
-    """Warn that a run goes back to ``checkpoint``, and make the collector keep that checkpoint."""
+    """Warn that a run falls back to ``checkpoint``, and mark those in ``damage`` as damaged.
+
+    Garbage collection then keeps ``checkpoint`` in their place.
+    """
     checkpoints = checkpoint.log
     # The names of the folders tell the steps even if the manifests are lost.
     folders = {key.partition("/")[0] for key in checkpoints.directory.list("")}

@@ -143,7 +143,7 @@ def avoided_shards(view: LeaderView, cluster_map: ClusterMap) -> dict[str, froze
 
 
 def fits_on(view: LeaderView, cluster_map: ClusterMap, shards: Sequence[Member]) -> bool:
-    """Return True if ``shards``, which are at least one, have the memory for all tables of a map."""
+    """Return True if ``shards`` have the memory for all tables of a map. Pass at least one shard."""
     hosts = len({shard.host for shard in shards})
     needed = sum(_most_bytes(view, cluster_map, name, hosts) for name in cluster_map.tables)
     limits = (view.present[shard.name].memory for shard in shards)
@@ -247,8 +247,8 @@ def _current_demand(view: LeaderView, run: RunEntry) -> Demand:
 
     The run's minimum and maximum are unknown, so it asks for exactly the workers that it has.
     """
-    candidates: tuple[str, ...] = ()
-    held: tuple[str, ...] = ()
+    candidates: Sequence[str] = ()
+    held: Sequence[str] = ()
     if not run.paused:
         candidates, held = _candidates_and_held(view, run)
     return Demand(candidates, len(held), None if run.workers is None else len(held), held)

@@ -49,7 +49,10 @@ def packed_layout(shapes: Mapping[str, Shape], dtypes: Sequence[str]) -> list[Pa
 
 
 def packed_size(layout: Sequence[PackedArray]) -> int:
-    """Return the words that a layout needs. Even empty arrays need a slice to count their versions."""
+    """Return the size, in 4-byte words, of a table that holds the arrays in ``layout``.
+
+    Even empty arrays take one word, because a table needs a slice to count its versions.
+    """
     return max(-(-layout[-1].stop // ITEMSIZE), 1) if layout else 0
 
 

@@ -86,6 +86,9 @@ def redact(text: str) -> str:
 
 
 def _placeholder(private: re.Match[str]) -> str:
-    """Return "…", followed by the line and column if a compiler has named a kernel's source file."""
+    """Return the "…" that replaces a private path or address in the report.
+
+    The line and column after the path of a kernel's source file are kept.
+    """
     position = re.search(r"\.cl((?::\d+){1,2}:?)$", private[0])
     return f"…{position[1] if position else ''}"

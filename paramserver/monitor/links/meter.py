@@ -207,7 +207,7 @@ def _preference(member: MemberInfo) -> tuple[bool, str]:
 
 
 def measures_for_host(me: MemberInfo, members: Collection[MemberInfo]) -> bool:
-    """Return True if the cluster has several machines, and ``me`` must measure its own."""
+    """Return True if ``me`` is the one peer that measures its host's link to the other hosts."""
     hosts = {member.host for member in members if member.roles}
     if len(hosts) < 2 or all(map(is_loopback, hosts)):
         return False

@@ -34,8 +34,9 @@ MAX_LINES = 256
 Data with more lines, such as a body of tiny chunks, is parsed bit by bit, because each line takes time.
 """
 SLICE_BYTES = 4096
+"""The bytes that are parsed at a time from data that exceeds `MAX_LINES`."""
 SLICE_INTERVAL = 0.002
-"""Seconds between two such slices, over all connections."""
+"""Seconds between two turns of parsing `SLICE_BYTES`, over all connections."""
 OPTIONS: dict[str, Any] = {
     "access_log": None,
     "auto_decompress": False,

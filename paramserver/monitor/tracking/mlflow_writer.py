@@ -21,7 +21,7 @@ RUN_TAG = "paramserver.run"
 """The tag by which a resumed run finds its MLflow run."""
 STATUSES = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 MAX_VALUE_CHARS = 5000
-"""Within MLflow's limits for a parameter and for a tag."""
+"""The length to which a setting is truncated, so that MLflow accepts it as a parameter or a tag."""
 MAX_KEY_CHARS = 250
 QUIET = {
     "MLFLOW_LOGGING_LEVEL": "ERROR",

@@ -73,7 +73,10 @@ class Tracker:
             self.end(event["result"].status)
 
     def replay(self, line: Mapping[str, Any]) -> None:
-        """Queue the points of a line in the event log of a detached run, which goes on until `end`."""
+        """Queue the points of one line in a detached run's event log.
+
+        The run then counts as still running until `end` is called.
+        """
         self._status = None
         self._add(self._curves.logged_points(line))
 

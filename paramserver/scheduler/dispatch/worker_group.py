@@ -50,7 +50,9 @@ class Vacancy:
 
 @dataclass
 class Handover:
-    """The move of the main role from a spare to a worker that starts its script again to take it.
+    """A planned change of the main worker, because the current one has become a spare.
+
+    The new main worker restarts its script in order to take the role.
 
     Attributes:
         old_main: The spare, which stays a member until the new main worker is confirmed.
@@ -212,7 +214,7 @@ class WorkerGroup:
     def _readiness(
         self, peer: PeerId, members: list[PeerId], *, is_starting: bool
     ) -> Readiness | None:
-        """Return where a worker outside the plan may join ``members``, or None if it may not yet."""
+        """Return the kind of boundary at which a worker may join ``members``, or None if not yet."""
         progress = self.progress[peer]
         if self.handover is not None and peer.name != self.handover.new_main:
             return None
@@ -309,7 +311,10 @@ class WorkerGroup:
         return fit_microbatches(workers, usable, count, self.max_microbatches, examples, now)
 
     def record_step(self, examples: int, max_microbatches: int) -> None:
-        """Note the size of a step. A short one, such as an epoch's last, lowers no limit."""
+        """Record a step's number of examples, and the most microbatches into which it can be split.
+
+        A short step, such as an epoch's last, does not lower the recorded values.
+        """
         if not examples:
             return
         limit = min(max_microbatches or examples, MAX_TABLE_MICROBATCHES)
@@ -341,7 +346,11 @@ class WorkerGroup:
 
 
 def _usable(members: list[PeerId], workers: Workers) -> list[Worker]:
-    """Return the members that may get microbatches: those in use, the enabled ones, or else all."""
+    """Return the members that may get microbatches.
+
+    Spares are included only if no other member is enabled, and disabled members only if all are
+    disabled.
+    """
     everyone = [workers.active[peer] for peer in members if peer in workers.active]
     enabled = [worker for worker in everyone if not workers.is_disabled(worker)]
     return [worker for worker in enabled if not workers.is_spare(worker)] or enabled or everyone

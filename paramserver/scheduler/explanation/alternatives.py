@@ -37,7 +37,7 @@ It keeps compression from being advised on a link that is faster than the codec.
 
 
 class RunBounds(NamedTuple):
-    """What limits the settings that make sense for a run. An unknown length is infinite.
+    """The sizes of a run that limit which settings are worth advising. Unknown lengths are infinite.
 
     Attributes:
         steps: The steps of the whole run.

@@ -82,10 +82,10 @@ def _give_hint(run: BaseRun, speed: SpeedDocument, now: float) -> None:
 
 
 def describe_speed(run: BaseRun) -> SpeedDocument | None:
-    """Return the newest explanation or, for a finished run, the recent one with the median step.
+    """Return the newest explanation of the run's speed, or None if there is none.
 
-    Each covers only some seconds. Passing load at the end must not make the summary call a useful
-    host harmful.
+    A finished run gets the recent explanation with the median step time instead. Each covers only some
+    seconds, so a brief load at the end could otherwise make the summary call a useful host harmful.
     """
     if not run.explanations:
         return None
@@ -96,7 +96,7 @@ def describe_speed(run: BaseRun) -> SpeedDocument | None:
 
 
 def describe_spares(run: BaseRun, now: float) -> dict[str, SpareDocument]:
-    """Return the status of each spare. One that has died or was disabled is listed as such instead."""
+    """Return the status of each spare by its name, except for dead and disabled ones."""
     review = run.spare_review
     retry = None
     if not run.finished:

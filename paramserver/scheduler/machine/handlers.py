@@ -125,7 +125,10 @@ def evict_failed(run: BaseRun, peer: PeerId, fatal: FatalError, now: float) -> N
 
 
 def fail_without_workers(run: BaseRun, tick: Tick, now: float) -> None:
-    """Fail a run that has had no worker for too long, unless the leader gives it none."""
+    """Fail a run that has had no worker for too long.
+
+    The time for which the leader withholds workers from the run does not count.
+    """
     if tick.starved:
         run.workers.empty_since = now
     error = run.workers.no_workers_error(now)

@@ -13,7 +13,7 @@ from paramserver.scheduler.spares.model import StepModel, WorkerCost, spread_mai
 
 
 def spare_limits(run: BaseRun) -> SpareLimits:
-    """Return what the run must keep in use."""
+    """Return the limits on which workers and hosts the run may set aside as spares."""
     least = run.spec.min_in_use
     return SpareLimits(
         workers=least,

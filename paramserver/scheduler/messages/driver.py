@@ -28,7 +28,10 @@ class BestWeights(NamedTuple):
 
 
 class LoneHost(NamedTuple):
-    """The ``host`` on which a run trains alone, or is about to. Each question has a new ``number``."""
+    """Asks the driver to protect the checkpoints of a run that trains, or will, only on ``host``.
+
+    Each request has a new ``number``, which the driver's `SetSafeguard` repeats.
+    """
 
     number: int
     host: str

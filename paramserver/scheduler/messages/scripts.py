@@ -110,7 +110,10 @@ MAX_RECORDS = 512
 MAX_RECORDS_BYTES = 96 << 10
 """The most bytes that the records of one report may have; see `ScriptRecord.size`."""
 MIN_EVENT_BYTES = MAX_RECORDS_BYTES // 32
-"""An epoch or a validation counts as at least this large, which also limits their number."""
+"""The least that the record of an epoch or a validation counts toward `MAX_RECORDS_BYTES`.
+
+This limits the number of such records in a report.
+"""
 MAX_NAMED_METRICS = 5
 """The most metrics that one warning names."""
 Activity = Literal["script", "seeking", "computing", "waiting", "ending"]

@@ -20,7 +20,7 @@ MIN_EXAMPLE_SECONDS = 1e-12
 NOISE = 1.4
 """Measurements within this factor of their median count as equal to it; see `without_noise`."""
 CLEAR_CHANGE = 1.6
-"""Two measurements that differ by this factor do not do so by noise."""
+"""The factor from which a difference between two measurements counts as real, and not as noise."""
 SMOOTHING = 0.25
 """The weight of a new measurement in the moving average of a speed."""
 
@@ -115,7 +115,11 @@ class StepModel:
         return StepCost(compute, fixed, transfer, latency)
 
     def costs_of(self, name: str) -> list[float]:
-        """Return a worker's seconds for all examples of a step, for its fixed work, and on its link."""
+        """Return three costs of a worker, in seconds per step.
+
+        They are the time to compute all examples alone, the time of its work that does not depend on
+        the examples, and the time of its transfers.
+        """
         host, speed = self.workers[name]
         link = self.links.get(host, LinkSpeed())
         return [

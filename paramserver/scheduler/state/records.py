@@ -316,7 +316,10 @@ class Worker:
 
     @property
     def is_tunneled(self) -> bool:
-        """True if it accepts no connections. That suggests a laptop, which makes a poor main worker."""
+        """True if the worker is behind a tunnel, and so accepts no connections.
+
+        Such a worker is probably a laptop, which makes a poor main worker.
+        """
         return is_tunneled(self.host)
 
     @property

@@ -1,4 +1,4 @@
-"""The payloads of a table: what becomes of a BSP step's total. No I/O.
+"""Applies a BSP step's summed gradient to each kind of state that a table has. No I/O.
 
 `paramserver.shard.dense.steps` collects and adds the pushes of a step in the same way for every table.
 It then hands each slice's total to the table's payloads. A payload that publishes an array with
@@ -101,12 +101,11 @@ class DenseWeights(Payload):
         return [*ops, *update_ops(self._table, changes), *(last for *_, last in self._replayed)]
 
     def _keep_for_replay(self, change: Change, total: SubtreeSum, kept: Floats) -> list[Op]:
-        """Keep a step's gradient for the backup, in its smallest form, unless the result is smaller.
+        """Keep a step's gradient, so that the backup can replay the step, if that saves traffic.
 
-        The result is no larger than the summed gradient if the optimizer has no state.
-
-        Returns:
-            The operations that write the summed gradient to ``kept``, if that form was chosen.
+        The compressed pushes are kept if they suffice, and are smaller than the slice. Otherwise the
+        returned operations write the summed gradient to ``kept``. That is skipped if the optimizer has
+        no state, because the new weights are then no larger than the gradient.
         """
         slice_ = change.slice
         checksum = Checksum((change.out, *(change.new_state or slice_.state)))

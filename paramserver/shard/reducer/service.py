@@ -98,7 +98,7 @@ class Reducer:
         return served.reduction
 
     def _term(self, request: Request[Contribute | RestoreTotal]) -> ChunkSum:
-        """Return a request's body, which the caller must release."""
+        """Decode a request's body into a `ChunkSum`, which the caller must release."""
         body = request.body
         size = request.message.chunk.size
         if not body:

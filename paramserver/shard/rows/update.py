@@ -344,7 +344,10 @@ class RowAssignment(RowUpdate):
 
 
 def _replacing(store: RowStore, keys: Keys, records: Floats) -> _Write:
-    """Plan a write of ``records``, without the deletions of keys that have no record."""
+    """Plan a write that sets the rows of ``keys`` to ``records``.
+
+    A record that would delete a nonexistent row is left out.
+    """
     slots = store.find(keys)
     write = _Write(RowBlock(keys, records), slots, store.take(slots))
     needless = is_absent(records) & is_absent(write.before)

@@ -166,7 +166,7 @@ class RunState(FrozenModel):
 
     @property
     def is_starting(self) -> bool:
-        """True if the run waits for something that is part of every healthy start."""
+        """True if the run is only waiting for its driver or its script to start."""
         return self.waits_for in (self.DRIVER_START, self.SCRIPT_START)
 
     @property
@@ -258,7 +258,7 @@ class StoredRun:
         return max((int(leaf) for leaf in leaves if leaf.isascii() and leaf.isdigit()), default=0)
 
     def _last_tenure(self) -> int:
-        """Return the highest tenure that has begun. Its state shows that even if its claim is lost."""
+        """Return the highest tenure that has a claim or, in case that was lost, a stored state."""
         return max(self._last_in("states"), self._last_in("tenures"))
 
     def _write_twice(self, key: str, content: bytes) -> None:

@@ -168,7 +168,7 @@ class FileFollower:
         if self._plan.upload is not None:  # the old result there would make the run seem stopped
             await self._retry(partial(self._blocking, self._plan.upload))
         _, head = await self._retry(partial(self._blocking, self._log.take_over))
-        last = head and head.version
+        last = head.version if head is not None else None
         own = start.version
         if last and own and last.restored_from and last.number > own.number and not start.is_named:
             raise TryAgain(
@@ -217,7 +217,7 @@ class FileFollower:
         return file
 
     def _delete_model(self, _: Checkpoint) -> None:
-        """Delete the model file of an earlier stop, because it may have learned what is undone."""
+        """Delete the run's model file, because it may have learned the files that a rollback undoes."""
         run = parse_location(self._plan.url) if self._plan.url else self._output
         open_directory(run).delete([MODEL_FILE])
 

@@ -81,7 +81,7 @@ class TableSaver(RunSaver):
         self._uploaded_at = -math.inf
 
     async def unblock(self, directive: Directive) -> None:
-        """Also load a warm start's weights, and save the best model; see `RunSaver.unblock`."""
+        """Do what training waits for: load a checkpoint or a warm start, or save the best model."""
         if self._weights is not None and directive.initializing:
             await self._checkpointer.warm_start(self._weights, self._plan.rows, self._plan.state)
             self._weights = None
@@ -330,7 +330,7 @@ class TableSaver(RunSaver):
             result.describe_version(resume.checkpoint)
 
     async def save_fallback(self, result: Result) -> str | None:
-        """Prefer the best model, if there is one; see `RunSaver.save_fallback`."""
+        """Give a run that has diverged its best model, or else that of its last checkpoint."""
         best = self._output / BEST_FILE
         model = self._output / MODEL_FILE
         if (validation := best_model.read_validation(best)) is not None:

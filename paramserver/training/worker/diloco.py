@@ -298,7 +298,7 @@ class DilocoTrainer(Trainer):
         return self.table.encode(shared, fragment.slices)
 
     def _split(self, span: slice) -> tuple[slice, slice]:
-        """Return the trainable weights of a span, and its non-trainable state."""
+        """Split a range of the table into its trainable weights and its non-trainable state."""
         middle = min(max(self.spec.table.size - self.spec.table.state, span.start), span.stop)
         return slice(span.start, middle), slice(middle, span.stop)
 

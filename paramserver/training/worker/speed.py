@@ -62,7 +62,10 @@ class SpeedMeter:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the measurements, except those of updates, which a calibration cannot repeat."""
+        """Forget the measurements before a calibration.
+
+        The time of the shard's updates is kept, because a calibration cannot measure it again.
+        """
         self._example = _Samples()
         self._transfer = _Samples()
         self._step = _Samples()

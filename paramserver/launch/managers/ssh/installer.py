@@ -99,7 +99,10 @@ class Installer:
         return str(file)
 
     def _install_command(self, environment: Path) -> list[str]:
-        """Return the command that installs into an environment, which gets pip if it needs that."""
+        """Return the command that installs packages into ``environment``.
+
+        If the host lacks uv, this method first installs pip there.
+        """
         python = str(environment / "bin/python")
         if self._uv:
             return [self._uv, "pip", "install", "--python", python]

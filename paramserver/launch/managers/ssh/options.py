@@ -19,9 +19,10 @@ REQUIRED = (
     "-oRemoteCommand=none",
 )
 NO_CREDENTIALS = ("-a", "-x", "-k")
-"""Keeps the user's agent, display and Kerberos tickets from a host.
+"""The flags that turn off the forwarding of the user's SSH agent, display and Kerberos tickets.
 
-The first ``-o`` for a setting counts, but these flags override all that comes before them.
+An ``-o`` option would not do, because the first one for a setting wins. These flags override everything
+before them.
 """
 
 
@@ -67,7 +68,10 @@ def temporary_forwarding(host: str, given: Sequence[str], forward: Sequence[str]
 
 
 def _configuration(host: str, given: Sequence[str]) -> dict[str, str]:
-    """Return the settings that apply to a host. If that fails, the login will say why."""
+    """Return the SSH settings for a host, as ``ssh -G`` prints them.
+
+    A failure gives an empty result, because the login will report the cause anyway.
+    """
     # In batch mode, Debian's ssh reports a ServerAliveInterval that the user has not set.
     command = ["ssh", "-G", "-oBatchMode=no", *given, "--", host]
     try:

@@ -60,7 +60,7 @@ class _CrossCheck:
         self._reached: dict[str, list[list[object]] | None] = {}
 
     def token(self, name: str) -> str | None:
-        """Return the token that a host must offer, or None if nobody would look for it."""
+        """Return the token by which other hosts recognize a host, or None if none will probe it."""
         return self._tokens.get(name) if len(self._tokens) > 1 else None
 
     def run(self, name: str, connection: AgentConnection, described: Message) -> str | None:
@@ -75,7 +75,7 @@ class _CrossCheck:
         return next((str(one[0]) for one in own if all(one in report for report in reports)), None)
 
     def finish(self, name: str) -> None:
-        """Let the others go on without a host whose login has ended."""
+        """Record that a host's login has ended, so that the other hosts stop waiting for it."""
         if name in self._tokens:
             self._targets.setdefault(name, [])
             self._reached.setdefault(name, None)

@@ -296,7 +296,7 @@ class StepGradients:
             self._prefetcher.upload_again()
 
     def _adopt_ahead(self, window: Window, info: MicrobatchInfo) -> _Ahead | None:
-        """Take over the microbatch that was started ahead if it is the one to compute, or drop it."""
+        """Return the microbatch that was started ahead if it matches ``info``; otherwise discard it."""
         if (ahead := self._ahead) is None:
             return None
         if (ahead.window, ahead.info) != (window, info) or ahead.overlap.abandoned:

@@ -138,7 +138,7 @@ class ProjectDependencies:
         return {*given, *self.libraries, *(one.name for one in self.needed.dependencies)}
 
     def _add_installed(self, names: Iterable[str]) -> None:
-        """Add packages that nothing declares, if this machine has them."""
+        """Add as dependencies those of ``names`` that are installed here, but are not declared."""
         for name in sorted(set(names) - self._names() - installed.extra_packages(())):
             found = installed.find(name)
             if found is None:

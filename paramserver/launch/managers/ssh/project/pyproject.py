@@ -130,7 +130,10 @@ class Pyproject:
             yield Dependency(requirement)
 
     def _from_source(self, plain: Requirement, source: Table, root: Pyproject) -> Dependency:
-        """Apply a source to a requirement. uv and Poetry use nearly the same keys."""
+        """Return a requirement with the path, repository, URL or index that ``source`` specifies.
+
+        ``source`` may be in the format of uv or of Poetry, which use nearly the same keys.
+        """
         requirement = copy.copy(plain)
         if source.get("workspace"):
             members = {Pyproject(one / PYPROJECT).name: one for one in root._members()}
@@ -179,7 +182,7 @@ def _as_list(value: Any) -> list[Any]:
 
 
 def _select(table: Table, names: Collection[str]) -> list[Any]:
-    """Return the entries of a table under ``names``, however those are spelled."""
+    """Return the entries of a TOML table whose keys match ``names`` once both are normalized."""
     wanted = set(map(canonicalize_name, names))
     return [
         one for key in table if canonicalize_name(key) in wanted for one in _as_list(table[key])
