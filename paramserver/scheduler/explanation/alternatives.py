@@ -22,6 +22,7 @@ from paramserver.scheduler.spares.model import StepModel
 
 NO_MINIMUM = "--set cluster.min_in_use=1"
 EXACT_PREFERENCE = 2.0
+"""The `Alternative.preference` of a setting that only changes the microbatches or the spares."""
 COMPRESSION_PREFERENCE = 1.3
 """The `Alternative.preference` of compression. That of DiLoCo is 1."""
 BATCH_PREFERENCES = {2: 1.25, 4: 1.0, 8: 0.75}
