@@ -105,6 +105,22 @@ def test_changes_are_reported_and_not_learned(events: Path) -> None:
     assert run.rows() == numbers(0, 1, 2)
 
 
+def test_the_rows_that_a_merge_inserts_are_learned_or_counted(events: Path) -> None:
+    deltalake.write_deltalake(str(events), table_of(numbers(0)))
+    run = RowFollower(events, events.parent)
+
+    def insert(*batches: int) -> Any:
+        rows = table_of(numbers(*batches))
+        merger = deltalake.DeltaTable(events).merge(rows, "s.row = t.row", "s", "t")
+        return merger.when_not_matched_insert_all()
+
+    insert(0, 1).execute()
+    assert (run.rows(), run.warning()) == (numbers(0, 1), "")
+    insert(1, 2).when_matched_update_all().execute()
+    assert "40 inserted rows" in run.warning()
+    assert run.rows() == numbers(0, 1)
+
+
 @pytest.mark.parametrize("loss", ["vacuumed", "expired", "replaced"])
 def test_lost_rows_are_an_error_until_the_user_gives_them_up(events: Path, loss: str) -> None:
     append(events, 0)

@@ -11,7 +11,6 @@ import contextlib
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
 from pathlib import Path
 from posixpath import dirname
 from typing import Any
@@ -19,14 +18,13 @@ from typing import Any
 from nodes.builtin.data import Dataset, load_dataset
 from nodes.builtin.data.blocks.serving import BlockFiles
 from nodes.builtin.data.following.file_log import (
+    MAX_PROBLEM_CHARS,
     SAMPLE_FILE,
     FailureRecord,
     FileLog,
     FileRecord,
-    RollbackRecord,
     SkipRecord,
     VerdictRecord,
-    select_files,
 )
 from nodes.builtin.data.following.folder import FileStamp, name_in
 from nodes.builtin.data.following.reading import (
@@ -37,8 +35,14 @@ from nodes.builtin.data.following.reading import (
     wait_for_first_file,
     watch,
 )
-from nodes.builtin.data.following.review import describe_anomalies, judge_file, review_files
+from nodes.builtin.data.following.review import (
+    describe_anomalies,
+    judge_file,
+    record_rollback,
+    review_files,
+)
 from nodes.builtin.data.following.rewrites import compare_rows, rewrite_warnings
+from nodes.builtin.data.following.unused import describe_unused
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.driver.file_summary import summarize_file
 from nodes.builtin.driver.resume import inherited_schema
@@ -47,7 +51,7 @@ from nodes.builtin.inference.metrics import compute_metrics
 from nodes.builtin.recipe.config import Recipe
 from nodes.errors import DataError
 from nodes.run import Cache
-from paramserver.base import content_hash, echo, join_first, suppress_echo
+from paramserver.base import content_hash, echo, suppress_echo
 from paramserver.checkpoint import MODEL_INFO_FILE, Checkpoint
 from paramserver.cluster.messages import ProblemKind
 from paramserver.errors import ParamserverError, StorageFailed, UserError
@@ -56,11 +60,8 @@ from paramserver.training.blobs.messages import MAX_BLOB_SIZE
 
 SCORES = ("roc_auc", "mse", "mae")
 """The metrics that a version records beside the loss and the accuracy, if its task has them."""
-MAX_PROBLEM_CHARS = 500
 _NO_ROWS = "contains no rows"
 """What the readers say of a file that has only a header, or whose rows `data.sql` all leaves out."""
-RECENT_FILES = 10
-"""Health reports what the model could not use in a file until this many more have been learned."""
 _CHANGED = "has changed since the run read it, and is not read again: put new rows into a new file"
 
 
@@ -101,6 +102,7 @@ class FileFeed:
         self.blobs = BlockFiles()
         self._current: Dataset | None = None
         self._changed: dict[str, FileStamp] = {}  # the files that have changed after they were read
+        self._refused: set[str] = set()  # the files whose content this process has quarantined
         self._rewrites: list[str] = []  # the warnings about rewritten rows that were last reported
 
     def fit(self, base: Pretrained | None) -> Dataset:
@@ -195,7 +197,9 @@ class FileFeed:
         if (position := self._log.positions.get(name)) is None:
             return True
         if self._watcher.has_log and stamp.size == self._log.files[position].stamp.size:
-            return False
+            # Nobody can replace a committed file, so each restart tries it with its own settings.
+            is_refused = self._log.files[position].problem is not None
+            return is_refused and name not in self._refused and self._watcher.is_unchanged(name)
         if stamp == (file := self._log.files[position]).stamp or self._is_intact(file):
             return False
         if position in self._log.problems and name not in self._log.excluded:
@@ -230,9 +234,10 @@ class FileFeed:
             self._log.append(SkipRecord(name, stamp))
             return
         self._offer(dataset)
-        if not self._log.append(record):
+        if not self._log.append(record) or name in self._log.excluded:
             self._offer(None)
         elif record.problem is not None:
+            self._refused.add(name)
             echo(_printable(f"warning: quarantined {self._root / name}: {record.problem}"))
 
     def _skip(self, record: SkipRecord, reason: str) -> None:
@@ -240,7 +245,7 @@ class FileFeed:
             echo(_printable(f"warning: skipped {self._root / record.skipped}: {reason}"))
 
     def _find_original(self, file: FileRecord) -> str | None:
-        """Return the learned file that has vanished from the folder of ``file``, and had its content.
+        """Return the learned or held file with the content of ``file`` that has left its folder.
 
         The content alone proves nothing, because two small files may be equal by chance.
 
@@ -253,7 +258,7 @@ class FileFeed:
         original = log.contents.get((dirname(file.name), file.hash))
         if original is None or self._folder.stamp(original) is not None:
             original = log.originals.get((file.stamp, file.hash))
-        elif log.is_learnable(log.positions[original]):
+        elif log.is_learnable(log.positions[original]) or original in log.unreviewed:
             return original
         if original is not None:
             raise DataError(f"is a duplicate of {original}: move it out of the folder")
@@ -380,74 +385,23 @@ class FileFeed:
             warnings["rewritten_input"] = text
             if text not in reported:
                 echo(_printable(f"warning: {self._root}: {text}"))
-        if unused := self._recently_unused():
-            warnings["unused_input"] = join_first(unused, 3, separator="; ")
+        if unused := describe_unused(self._log, self._follow.ignored_columns):
+            warnings["unused_input"] = unused
         if unusual := describe_anomalies(self._log, self._watcher.files):
             warnings["anomalous_input"] = unusual
         return {kind: _printable(text) for kind, text in warnings.items()}
-
-    def _recently_unused(self) -> list[str]:
-        """Return the newest message about each column that the model could not use in a recent file."""
-        messages: dict[str, str] = {}
-        for file in islice(self._learnable_files(), RECENT_FILES):
-            for column, text in file.unused.items():
-                if column not in self._follow.ignored_columns:
-                    messages.setdefault(column, f"{file.name}: {text}"[:MAX_PROBLEM_CHARS])
-        return list(messages.values())
 
     def skipped_rows(self) -> int:
         """Return the number of bad rows in the files that are learned; see `Feed.skipped_rows`."""
         if self._counted_records != self._log.length:
             self._counted_records = self._log.length
-            self._skipped_rows = sum(file.skipped_rows for file in self._learnable_files())
+            self._skipped_rows = sum(file.skipped_rows for file in self._log.learnable_files())
         return self._skipped_rows
 
-    def _learnable_files(self) -> Iterator[FileRecord]:
-        """Yield the recorded files that are neither set aside nor excluded, the newest first."""
-        log = self._log
-        return (log.files[at] for at in reversed(log.files) if log.is_learnable(at))
-
     def rewind(self, position: int, exclude: Sequence[str]) -> None:
-        """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`.
-
-        Raises:
-            UserError: An excluded file or folder is unknown or was learned by ``position``, or a file
-                that would be learned again has changed or is gone. Nothing was recorded.
-        """
-        log = self._log
-        log.load(position)
-        # A folder includes the files that the run has yet to read, since it may be within a bad day.
-        excluded = select_files(exclude, {*log.positions, *self._folder.list()}, "--exclude")
-        excluded += [name for name, duplicate in log.duplicates.items() if duplicate in excluded]
-        for name in excluded:
-            at = log.positions.get(name, log.length)
-            if at <= position and log.is_learnable(at):
-                advice = "choose an earlier one" if at else "start a new run"
-                raise UserError(
-                    f"--exclude {name}: that version is already past this file: {advice}"
-                )
-        skipped = log.excluded.union(excluded)
-        lost = []
-        retried = []
-        # A verdict stands unless its model had learned a file that is now excluded.
-        undone = filter(log.is_learnable, (log.positions.get(name, -1) for name in excluded))
-        first_undone = min(undone, default=log.length)
-        for at, file in log.files.items():
-            if at <= position or file.name in skipped or file.problem is not None:
-                continue
-            has_failed = at in log.problems and not log.is_held(at)
-            is_retried = (has_failed or at > first_undone) and log.positions[file.name] == at
-            if at not in log.problems and not self._is_intact(file):
-                lost.append(file.name)
-            elif is_retried and (at not in log.problems or self._is_intact(file)):
-                retried.append(at)
-        if lost:
-            raise UserError(
-                f"the rollback must learn files of {self._root} again that have changed or are gone: "
-                f"{join_first(lost)}: put them back, or name each with --exclude"
-            )
-        while not log.append(RollbackRecord(tuple(excluded), tuple(retried))):
-            continue  # each failure has read a record of another process
+        """Check a rollback to a position, and record the files that it excludes; see `Feed.rewind`."""
+        self._log.load(position)
+        record_rollback(self._log, self._folder, position, exclude, self._is_intact)
 
 
 def _printable(text: str) -> str:

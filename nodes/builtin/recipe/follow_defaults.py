@@ -8,6 +8,7 @@ from typing import Any
 
 from nodes.builtin.data import DataConfig, Dataset
 from nodes.builtin.data.following.reading import file_path, wait_for_first_file, watch
+from nodes.builtin.data.paths import find_files, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
 from nodes.builtin.data.remote.mirror import local_sources
@@ -48,10 +49,8 @@ def infer_follow_recipe(
 ) -> dict[str, Any]:
     """Infer a follow run's recipe from its first file, which is `data.path`; see `infer_recipe`."""
     data: dict[str, Any] = {}
-    is_open = recipe.data.sparse or (not own_model and may_be_sparse(recipe, given))
     if base is None:
-        with_steps = not recipe.data.pipeline and (is_open or not own_model)
-        data = _data_keys(recipe.data, with_steps=with_steps, with_ids=is_open)
+        data = column_keys(recipe, chooses_model=not own_model and may_be_sparse(recipe, given))
         config = DataConfig.model_validate(recipe.data.model_dump(exclude_unset=True) | data)
         recipe = recipe.model_copy(update={"data": config})
     document = infer_recipe(recipe, given, base, own_model=own_model)
@@ -59,10 +58,21 @@ def infer_follow_recipe(
     return document | {"data": document["data"] | data, "train": _endless(document["train"])}
 
 
-def _data_keys(config: DataConfig, *, with_steps: bool, with_ids: bool) -> dict[str, Any]:
-    """Return `data.pipeline` and `data.class_names` where those of an ordinary run would not last."""
+def column_keys(recipe: Recipe, *, chooses_model: bool) -> dict[str, Any]:
+    """Return `data.pipeline` and `data.class_names` where those of an ordinary run would not last.
+
+    Args:
+        recipe: The settings so far, with the first file as `data.path`.
+        chooses_model: True if the data decides whether the model is sparse.
+    """
+    config = recipe.data
+    model = recipe.model
+    with_ids = config.sparse or chooses_model
+    has_fixed_width = model.weights or model.input_shape or model.inputs
+    with_steps = not config.pipeline and (with_ids or not has_fixed_width)
     with suppress_echo(), local_sources(config) as local:
         assert local.path is not None
+        file = next(find_files(local.path)).relative_to(pattern_root(local.path))
         source = open_split(local, local.path, ReadOptions(local))
         labels = find_labels(source, local.label)
         features = choose_features(source, labels, local) if with_steps else []
@@ -70,7 +80,7 @@ def _data_keys(config: DataConfig, *, with_steps: bool, with_ids: bool) -> dict[
             sample = rows.sample(SAMPLE_ROWS)
     keys: dict[str, Any] = {}
     keys["pipeline"] = default_steps(
-        sample.select(features), config, rows.categorical, with_ids=with_ids
+        str(file), sample.select(features), config, rows.categorical, with_ids=with_ids
     )
     has_classes = config.task == "classification" and len(labels) == 1
     if has_classes and not (config.classes or config.class_names):

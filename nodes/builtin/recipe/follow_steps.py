@@ -13,7 +13,6 @@ import pyarrow.compute as pc
 
 from nodes.builtin.data import DataConfig
 from nodes.builtin.data.following.partitions import folder_columns
-from nodes.builtin.data.paths import pattern_root
 from nodes.builtin.data.pipeline.defaults import calendar_parts, span_in_days
 from nodes.builtin.data.pipeline.inference import FEW_VALUES, ID_NAME, InferredType, infer_column
 from nodes.builtin.data.pipeline.inputs import Input
@@ -51,20 +50,18 @@ _UNIQUE = re.compile(
 
 
 def default_steps(
-    sample: pa.Table, config: DataConfig, categorical: Collection[str], *, with_ids: bool
+    file: str, sample: pa.Table, config: DataConfig, categorical: Collection[str], *, with_ids: bool
 ) -> Steps:
     """Return steps for the columns of the first file in which later files will bring new values.
 
     Args:
+        file: The file's name, with its partition folders.
         sample: Rows of the file's feature columns.
-        config: The recipe's `data` section, whose path is that of the file.
+        config: The recipe's `data` section.
         categorical: The columns whose stored type declares categories.
         with_ids: True if the model may be sparse.
     """
-    assert config.path is not None
-    partitions, ordering = folder_columns(
-        "/".join(config.path.parts[len(pattern_root(config.path).parts) :])
-    )
+    partitions, ordering = folder_columns(file)
     types = {name: infer_column(name, sample[name]) for name in sample.column_names}
     with_ids = with_ids and all(one.input.kind != "image" for one in types.values())
     # Otherwise each number must remain one feature.

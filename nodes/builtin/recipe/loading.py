@@ -161,6 +161,11 @@ def load_recipe(
         inherited = _inherited_keys(base, preliminary)
         document["data"] = {**inherited, **document.get("data", {})}
         preliminary = without_model()
+    if first_file is not None:
+        data = preliminary.config.data.model_copy(update={"path": first_file})
+        preliminary = preliminary._replace(
+            config=preliminary.config.model_copy(update={"data": data})
+        )
     if "model" not in document:
         from nodes.builtin.recipe.auto import infer_recipe, infer_task  # slow to import
 
@@ -176,8 +181,6 @@ def load_recipe(
             from nodes.builtin.recipe.follow_defaults import infer_follow_recipe
 
             infer = infer_follow_recipe
-            data = known.data.model_copy(update={"path": first_file})
-            known = known.model_copy(update={"data": data})
         inferred: dict[str, Any] = (
             {"data": infer_task(known.data, given)[0], "model": {"layers": [{}]}}
             if data_only
@@ -189,6 +192,11 @@ def load_recipe(
             inferred[section] |= document.get(section, {})
         others = {key: document[key] for key in document if key not in inferred}
         document = {**inferred, **others, **model_override}
+    elif first_file is not None and base is None:
+        from nodes.builtin.recipe.follow_defaults import column_keys
+
+        columns = column_keys(with_absolute_paths(preliminary.config), chooses_model=False)
+        document = _with_defaults(document, {"data": columns})
     loaded = layers(document={"name": stem, **document}, sets=sets, flags=flags)
     if not isinstance(recipe, Mapping):
         check_protected_keys(loaded, name)

@@ -12,5 +12,5 @@ This is the data of ``paramserver train --follow``. `nodes.builtin.driver.feed` 
     reading    fits the preprocessing to the first file, and applies it to every file
     unused     finds what that preprocessing cannot use in a file
     guard      decides whether a file's labels or scores are too unusual to be learned
-    review     records those verdicts, and the user's decisions about them
+    review     records those verdicts, and the user's reviews and rollbacks
 """

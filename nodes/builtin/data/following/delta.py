@@ -31,6 +31,8 @@ from paramserver.checkpoint import ObjectUrl, delta_options
 from paramserver.errors import StorageFailed
 
 _ENTRY = re.compile(r"[0-9]{20}\.(json$|checkpoint\.)")
+_INSERTED_ROWS = ("numTargetRowsInserted", "num_target_rows_inserted")
+"""The names under which Spark and ``deltalake`` count the rows that a merge has inserted."""
 
 
 class DeltaLog:
@@ -109,10 +111,13 @@ class DeltaLog:
         digest = self._log.read(_entry(version), content.extend)
         try:
             actions = [json.loads(line) for line in content.strip().split(b"\n")]
-            operation = "a commit"
+            info: dict[str, Any] = {}
             for action in actions:
-                operation = action.get("commitInfo", {}).get("operation", operation)
+                info |= action.get("commitInfo", {})
                 self._check_settings(action.get("metaData", {}).get("configuration") or {})
+            operation = info.get("operation", "a commit")
+            metrics = info.get("operationMetrics") or {}
+            inserted = sum(int(metrics.get(key, 0)) for key in _INSERTED_ROWS)
             added = self._by_name(one["add"] for one in actions if "add" in one)
             removed = self._by_name(one["remove"] for one in actions if "remove" in one)
             sizes = {name: int(added[name]["size"]) for name in sorted(added, key=natural_order)}
@@ -125,7 +130,7 @@ class DeltaLog:
         # A restore may only add files, but their rows were in the table before.
         adds_again = self._version >= 0 and not self._live.isdisjoint(added)
         if removed or adds_again or operation == "RESTORE":
-            return _changed(record, f"{operation} has changed or deleted rows")
+            return _changed(record, f"{operation} has changed or deleted rows", inserted)
         for file in added.values():
             self._check_file(file["path"], file.get("partitionValues"), file.get("deletionVector"))
         return replace(record, appends=True)
@@ -194,8 +199,12 @@ def _entry(version: int) -> str:
     return f"{version:020d}.json"
 
 
-def _changed(record: DeltaRecord, cause: str) -> DeltaRecord:
+def _changed(record: DeltaRecord, cause: str, inserted: int = 0) -> DeltaRecord:
     warning = f"version {record.version} of the Delta table: {cause}; the model keeps the old rows"
     if record.added:
         warning += f", and does not learn the {pluralize(len(record.added), 'file')} written"
+        if inserted:  # only the merge's key could tell them from the updated rows in the same files
+            warning += (
+                f", not even its {pluralize(inserted, 'inserted row')}: insert in a separate commit"
+            )
     return replace(record, warning=warning)

@@ -15,10 +15,9 @@ cannot commit a version, because the log of the checkpoints fences it.
 
 from __future__ import annotations
 
-import posixpath
 import re
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -29,7 +28,7 @@ from pydantic import TypeAdapter
 from nodes.builtin.data.following.folder import FileStamp
 from nodes.builtin.data.following.guard import FileSummary
 from nodes.builtin.data.following.partitions import partition_of
-from paramserver.base import StoredFormat, did_you_mean
+from paramserver.base import StoredFormat
 from paramserver.checkpoint import open_directory
 from paramserver.errors import BadCheckpoint, UserError
 
@@ -38,6 +37,7 @@ FILE_LOG_DIR = "file-log"
 SAMPLE_FILE = "sample"
 MAX_RECORD_BYTES = 1 << 30
 """The record of a Delta table's snapshot names all its files."""
+MAX_PROBLEM_CHARS = 500
 MAX_READS = 16
 _RECORD = re.compile(r"[0-9]{10}\.json")
 
@@ -242,6 +242,10 @@ class FileLog:
         file = self.files.get(position)
         return file is not None and position not in self.problems and file.name not in self.excluded
 
+    def learnable_files(self) -> Iterator[FileRecord]:
+        """Yield the files for which `is_learnable` holds, the newest first."""
+        return (self.files[at] for at in reversed(self.files) if self.is_learnable(at))
+
     def current_name(self, name: str) -> str:
         """Return the name under which the content of a recorded file was last seen."""
         return self.duplicates.get(name, name)
@@ -336,30 +340,6 @@ class FileLog:
             f"{self.directory.location}/{_key(position)} is damaged ({reason}), so the run cannot "
             "tell which files it has learned: put back a copy, or start a new run with model.weights"
         )
-
-
-def select_files(
-    paths: Iterable[str], names: Collection[str], option: str, kind: str = "file"
-) -> list[str]:
-    """Return those of the files ``names`` that a user has given in ``paths``, by name or by folder.
-
-    Raises:
-        UserError: A path matches no file. The message names the command's ``option``, and the ``kind``
-            of file that it takes.
-    """
-    files_at = {".": list(names)}
-    for name in names:
-        path = name
-        while path:
-            files_at.setdefault(path, []).append(name)
-            path = path.rpartition("/")[0]
-    selected: set[str] = set()
-    for path in map(posixpath.normpath, paths):
-        if path not in files_at:
-            hint = did_you_mean(path, files_at)
-            raise UserError(f"{option} {path}: the run has no such {kind} or folder{hint}")
-        selected.update(files_at[path])
-    return sorted(selected)
 
 
 def _key(position: int) -> str:

@@ -109,9 +109,11 @@ def file_path(root: Path, name: str) -> Path:
     """Return the path with which to read the file ``name`` in the followed folder ``root``.
 
     For a file in a partition folder such as day=1, it is a glob pattern, which makes the reader add
-    the partition as a column.
+    the partition as a column. The pattern, such as ``day[=]1/a.csv``, matches no other file.
     """
-    return root / "**" / glob.escape(name) if "=" in str(Path(name).parent) else root / name
+    if "=" not in str(Path(name).parent):
+        return root / name
+    return root / glob.escape(name).replace("=", "[=]", 1)
 
 
 class PreparedFile(NamedTuple):

@@ -1,4 +1,4 @@
-"""Records the guard's verdicts in the file log, and the user's review of them. All calls block.
+"""Records the guard's verdicts in the file log, and the user's reviews and rollbacks. All calls block.
 
 The invariant is that a verdict is recorded before its file is learned or skipped, and then stands. For
 example, a run holds day 7, learns day 8, and falls back to the version of day 6. It skips day 7 again,
@@ -8,18 +8,19 @@ even if `follow.guard` has changed meanwhile, and so it arrives at the same mode
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 
 from nodes.builtin.data.following.file_log import (
     FileLog,
     FileRecord,
     ReviewRecord,
+    RollbackRecord,
     VerdictRecord,
-    select_files,
 )
+from nodes.builtin.data.following.folder import Folder
 from nodes.builtin.data.following.guard import FileSummary, RecentFile, find_anomaly
 from nodes.builtin.data.following.partitions import partition_of
-from paramserver.base import join_first, pluralize
+from paramserver.base import did_you_mean, join_first, pluralize
 from paramserver.errors import UserError
 
 MAX_RECENT_FILES = 1000
@@ -52,7 +53,11 @@ def _recent_files(log: FileLog, position: int) -> list[RecentFile]:
 
 def describe_anomalies(log: FileLog, present: Container[str]) -> str | None:
     """Return the health warning for the ``present`` files that await a review, if there are any."""
-    verdicts = {name: verdict for name, verdict in log.unreviewed.items() if name in present}
+    verdicts = {
+        name: verdict
+        for name, verdict in log.unreviewed.items()
+        if log.current_name(name) in present
+    }
     if not verdicts:
         return None
     held = sum(one.is_held for one in verdicts.values())
@@ -77,9 +82,9 @@ def review_files(
     Raises:
         UserError: A path has no such file, or a file cannot be treated so. Nothing was recorded.
     """
-    accepted = select_files(accept, log.unreviewed, "--accept", "unusual file")
+    accepted = _select(log, accept, log.unreviewed, "--accept", "unusual file")
     held = {name for name, verdict in log.unreviewed.items() if verdict.is_held}
-    excluded = select_files(exclude, held, "--exclude", "held file")
+    excluded = _select(log, exclude, held, "--exclude", "held file")
     if both := sorted({*accepted} & {*excluded}):
         raise UserError(f"cannot both accept and exclude {join_first(both)}")
     needed = [log.files[log.positions[name]] for name in accepted if name in held]
@@ -93,3 +98,74 @@ def review_files(
         while name in decisions and log.unreviewed.get(name) is verdict:
             log.append(ReviewRecord(verdict.position, is_accepted=decisions[name]))
     return accepted, excluded
+
+
+def record_rollback(
+    log: FileLog,
+    folder: Folder,
+    position: int,
+    exclude: Sequence[str],
+    is_intact: Callable[[FileRecord], bool],
+) -> None:
+    """Check a rollback to a position, and record which files it excludes, and which it retries.
+
+    Raises:
+        UserError: An excluded file or folder is unknown or was learned by ``position``, or a file that
+            would be learned again has changed or is gone. Nothing was recorded.
+    """
+    # A folder includes the files that the run has yet to read, since it may be within a bad day.
+    excluded = _select(log, exclude, {*log.positions, *folder.list()}, "--exclude", "file")
+    for name in excluded:
+        at = log.positions.get(name, log.length)
+        if at <= position and log.is_learnable(at):
+            advice = "choose an earlier one" if at else "start a new run"
+            raise UserError(f"--exclude {name}: that version is already past this file: {advice}")
+    skipped = log.excluded.union(excluded)
+    lost = []
+    retried = []
+    # A verdict stands unless its model had learned a file that is now excluded.
+    undone = filter(log.is_learnable, (log.positions.get(name, -1) for name in excluded))
+    first_undone = min(undone, default=log.length)
+    for at, file in log.files.items():
+        if at <= position or file.name in skipped or file.problem is not None:
+            continue
+        has_failed = at in log.problems and not log.is_held(at)
+        is_retried = (has_failed or at > first_undone) and log.positions[file.name] == at
+        if at not in log.problems and not is_intact(file):
+            lost.append(file.name)
+        elif is_retried and (at not in log.problems or is_intact(file)):
+            retried.append(at)
+    if lost:
+        raise UserError(
+            f"the rollback must learn files of {folder.location} again that have changed or are gone: "
+            f"{join_first(lost)}: put them back, or name each with --exclude"
+        )
+    while not log.append(RollbackRecord(tuple(excluded), tuple(retried))):
+        continue  # each failure has read a record of another process
+
+
+def _select(
+    log: FileLog, paths: Iterable[str], names: Collection[str], option: str, kind: str
+) -> list[str]:
+    """Return those of the files ``names`` that a user has given in ``paths``, by name or by folder.
+
+    The name of a duplicate also selects the vanished file for which it stands in.
+
+    Raises:
+        UserError: A path matches no file. The message names the command's ``option``, and the ``kind``
+            of file that it takes.
+    """
+    files_at = {".": list(names)}
+    for name in names:
+        files_at.setdefault(log.current_name(name), []).append(name)
+        path = name
+        while path:
+            files_at.setdefault(path, []).append(name)
+            path = path.rpartition("/")[0]
+    selected: set[str] = set()
+    for path in map(posixpath.normpath, paths):
+        if path not in files_at:
+            hint = did_you_mean(path, files_at)
+            raise UserError(f"{option} {path}: the run has no such {kind} or folder{hint}")
+        selected.update(files_at[path])
+    return sorted(selected)

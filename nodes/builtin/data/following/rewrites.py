@@ -48,8 +48,10 @@ def _hash_rows(dataset: Dataset) -> Iterator[npt.NDArray[np.uint64]]:
         cells = np.hstack([block.x.dense, labels], dtype=np.float32).view(np.uint32)
         hashes = cells @ mix(np.arange(cells.shape[1], dtype=np.uint64))
         if (sparse := block.x.sparse) is not None:
-            sums = np.zeros(len(sparse.indices) + 1, np.uint64)
-            np.cumsum(mix(sparse.indices.astype(np.uint64)), out=sums[1:])
+            # Each block numbers its ids in its own way.
+            ids = sparse.indices if block.ids is None else block.ids[sparse.indices]
+            sums = np.zeros(len(ids) + 1, np.uint64)
+            np.cumsum(mix(ids.astype(np.uint64)), out=sums[1:])
             hashes += np.diff(sums[sparse.indptr])
         yield mix(hashes)
 

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Container
 from fnmatch import fnmatchcase
+from itertools import islice
 
 from nodes.builtin.data.config import DataConfig
+from nodes.builtin.data.following.file_log import MAX_PROBLEM_CHARS, FileLog
 from nodes.builtin.data.following.partitions import folder_columns
 from nodes.builtin.data.pipeline.inference import infer_column
 from nodes.builtin.data.pipeline.values import Event, ValueCounts
 from nodes.builtin.data.readers.tabular.source import TabularData
 from nodes.builtin.data.schema import TabularSchema
 from nodes.errors import DataError
-from paramserver.base import suppress_echo
+from paramserver.base import join_first, suppress_echo
 
 MIN_ROWS = 10
 MIN_FRACTION = 0.01
 """A problem is reported if it affects at least `MIN_ROWS` rows, and more than this part of a file."""
 MIN_SAMPLE_ROWS = 100
 """In fewer rows, the id of an event cannot be told from a feature."""
+RECENT_FILES = 10
+"""Health reports what the model could not use in a file until this many more have been learned."""
 _LOST_VALUES: dict[Event, str] = {
     "unseen": "categories that are not in the model's vocabulary",
     "outside": "numbers that are clipped to the fitted range",
@@ -75,3 +80,13 @@ def unused_columns(
             if len(sample) >= MIN_SAMPLE_ROWS:
                 useful += [one for one in left_out if not infer_column(one, sample[one]).unusable]
     return {column: f"the model does not read column {column!r}" for column in useful}
+
+
+def describe_unused(log: FileLog, ignored: Container[str]) -> str:
+    """Return the health warning about the columns that the model could not use lately, or ""."""
+    messages: dict[str, str] = {}
+    for file in islice(log.learnable_files(), RECENT_FILES):
+        for column, text in file.unused.items():
+            if column not in ignored:
+                messages.setdefault(column, f"{file.name}: {text}"[:MAX_PROBLEM_CHARS])
+    return join_first(list(messages.values()), 3, separator="; ")

@@ -134,6 +134,20 @@ def test_only_what_spark_has_committed_is_read(events: Path, subfolder: str) -> 
         run.rows()
 
 
+def test_a_restart_tries_a_quarantined_committed_file_again(events: Path) -> None:
+    for batch in range(2):
+        rows = "".join(f"{row % 7},{row}\n" for row in numbers(batch))
+        deliver(events, f"{batch}.csv", f"price,row\n{rows}".encode() + b"1,\n" * 9 * batch)
+    commit(events, "0", "0.csv", "1.csv")
+    run = RowFollower(events, events.parent)
+    for _ in range(2):
+        assert "9 of 49 rows are bad" in run.warning()
+        run.restart()
+    for _ in range(2):
+        run.restart(max_bad_fraction=0.5)
+        assert (run.rows(), run.warning()) == (numbers(0, 1), "")
+
+
 def test_a_log_that_appears_later_takes_over(events: Path) -> None:
     put(events, "early", 0)
     run = RowFollower(events, events.parent)

@@ -16,6 +16,7 @@ import pytest
 from nodes.builtin.data import Dataset
 from nodes.builtin.data.following.partitions import partition_of
 from nodes.builtin.driver.feed import FileFeed
+from nodes.builtin.recipe.loading import load_recipe
 from nodes.run import private_cache
 from paramserver.errors import UserError
 from tests.harness.follow_files import clicks, deliver
@@ -69,6 +70,7 @@ def encodings(feed: FileFeed) -> list[set[tuple[float, ...]]]:
         ("p=20260301/shop_id=20260301/holiday=1", "shop_id=20260301/holiday=1"),
         ("eventDate=__HIVE_DEFAULT_PARTITION__/day=monday", "day=monday"),
         ("topic/partition=3/2026-03-01--12", "topic"),
+        ("run_id=f3a9/loaded_at=1772323200/p=2026-03/p=20260301120000/seat=4", "seat=4"),
     ],
 )
 def test_a_partition_has_no_dates(folders: str, partition: str) -> None:
@@ -87,6 +89,28 @@ def test_partitions_are_features_but_dates_are_not(
     assert one == again != two != three != one
     assert feed._fitted.schema.tabular is not None
     assert feed._fitted.schema.tabular.columns == ("area", "x")
+
+
+@pytest.mark.parametrize("layer", [{"type": "dense"}, {"type": "sparse_linear"}])
+def test_a_recipes_own_model_reads_the_same_columns(events: Path, layer: dict[str, str]) -> None:
+    write(events / "dt=2026-03-01/area=DE/0.csv", city=["a", "b"], clicked=[0])
+    document = {
+        "data": {"path": str(events), "label": "clicked"},
+        "follow": {"enabled": True, "settle": 0},
+        "model": {"layers": [layer]},
+    }
+    recipe = load_recipe(document).config
+    fitted = FileFeed(recipe, events.parent / "run").fit(None)
+    assert fitted.schema.tabular is not None
+    assert (fitted.schema.tabular.columns, fitted.class_names) == (("area", "city"), ("0", "1"))
+    assert load_recipe(document, resumed=recipe).config.dump() == recipe.dump()
+
+
+def test_the_first_fit_reads_no_namesake_of_its_file(events: Path) -> None:
+    write(events / "area=DE/0.csv", x=[1, 2])
+    write(events / "late/area=DE/0.csv", x=[2, 1])
+    feed = start(events)
+    assert (feed._fitted.examples, drain(feed)) == (ROWS, ["late/area=DE/0.csv"])
 
 
 @pytest.mark.parametrize("suffix", ["csv", "jsonl", "parquet"])
@@ -184,7 +208,7 @@ def test_rows_that_the_recipe_drops_are_not_bad(events: Path) -> None:
 def test_unused_input_is_a_warning_while_it_lasts(
     events: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any], message: str
 ) -> None:
-    monkeypatch.setattr("nodes.builtin.driver.feed.RECENT_FILES", 1)
+    monkeypatch.setattr("nodes.builtin.data.following.unused.RECENT_FILES", 1)
     usual: dict[str, Any] = {"city": ["a", "b"], "x": [1, 2, 3], "empty": [None], "secret": [1, 2]}
     write(events / "0.jsonl", **usual)
     write(events / "1.jsonl", 300, **{name: one for name, one in (usual | change).items() if one})
@@ -196,3 +220,16 @@ def test_unused_input_is_a_warning_while_it_lasts(
     assert warning.startswith(f"1.jsonl: {message}")
     write(events / "2.jsonl", 200, **usual)
     assert (drain(feed, 1), feed.warnings()) == (["2.jsonl"], {})
+
+
+@pytest.mark.parametrize("is_merge", [True, False])
+def test_rewritten_rows_are_recognized_by_their_ids(events: Path, is_merge: bool) -> None:
+    write(events / "0.csv", user_id=[*range(0, 2 * ROWS, 2)])
+    feed = start(events)
+    (events / "0.csv").unlink()
+    users = [*range(1, 2 * ROWS, 2)]
+    if is_merge:
+        users += range(0, 2 * ROWS, 2)
+    write(events / "1.csv", len(users), user_id=users)
+    drain(feed)
+    assert ("rewritten_input" in feed.warnings()) == is_merge

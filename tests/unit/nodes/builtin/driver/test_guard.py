@@ -181,3 +181,32 @@ def test_partitions_long_outages_and_corrected_files(
         driver.open().review(["6.csv"], [])
     assert driver.learn() == ["6"]
     assert list(driver.open().review([], [])[2]) == ["7.csv"]
+
+
+def test_a_held_file_that_is_written_again_can_be_accepted(driver: Driver) -> None:
+    assert not driver.learn("6-zero")
+    (driver.home / "events/6-zero.csv").rename(driver.home / "events/again.csv")
+    assert not driver.learn()
+    assert "1 held back" in driver.feed.warnings()["anomalous_input"]
+    driver.open().review(["again.csv"], [])
+    assert driver.learn() == ["6-zero"]
+
+
+def test_an_accepted_file_does_not_get_the_rows_of_an_excluded_one(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not driver.learn("6-zero")
+    deliver(driver.home / "events", "7.csv", clicks(7, 30))
+    deliver(driver.home / "events", "8.csv", b"")
+    driver.feed.rewind(driver.position, ["7.csv"])
+    remove = driver.feed._watcher.remove
+
+    def accept_meanwhile(name: str) -> None:
+        remove(name)
+        if name == "7.csv":
+            driver.open().review(["6-zero.csv"], [])
+
+    monkeypatch.setattr(driver.feed._watcher, "remove", accept_meanwhile)
+    file = driver.feed.next_file(driver.position)
+    assert file is not None
+    assert (file.name, file.examples) == ("6-zero.csv", 500)
