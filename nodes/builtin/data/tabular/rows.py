@@ -31,8 +31,6 @@ CHUNK_BYTES = 4 << 20
 """The amount of tabular data that is encoded at a time. Text needs many times its size meanwhile."""
 CHUNK_VALUES = 1 << 22
 """The most dense features that are computed at a time."""
-_NO_WEIGHT = "without weight"
-_INVALID = "as invalid (data.on_error)"
 
 T = TypeVar("T")
 Encode = Callable[[pa.RecordBatch, ValueCounts], Encoded]
@@ -182,6 +180,7 @@ class ChunkReader:
         self._bad_files: list[tuple[str, str]] = []
         self._bad_count = 0
         self._reasons: Counter[str] = Counter()
+        self._bad_reasons: Counter[str] = Counter()  # those that only `data.on_error` tolerates
         self._examples: dict[str, tuple[int, str]] = {}
 
     @property
@@ -254,23 +253,20 @@ class ChunkReader:
         if self.left_out == data.rows:
             raise DataError(f"{'; '.join(lines)}: no row remains")
         if data.bad_rows is not None:
-            bad = [reason for reason in self._reasons if not self._is_requested(reason)]
-            data.bad_rows.invalid = self._bad_count + sum(self._reasons[reason] for reason in bad)
-            if bad:
-                row, problem = self._examples[max(bad, key=self._reasons.__getitem__)]
+            data.bad_rows.invalid = self._bad_count + self._bad_reasons.total()
+            for reason, _ in self._bad_reasons.most_common(1):
+                row, problem = self._examples[reason]
                 data.bad_rows.example = f"{data.locate(row)}: {problem}"
         for line in (*lines, *(f"{data.name}: {line}" for line in self.counts.lines())):
             echo(line)
-
-    def _is_requested(self, reason: str) -> bool:
-        """Return True if rows are left out for ``reason`` whatever `data.on_error` is."""
-        return reason == _NO_WEIGHT or (self._missing == "drop" and reason != _INVALID)
 
     def _complete(self, chunk: Chunk) -> Chunk:
         if (target := self._target) is not None:
             chunk, weights = self._valid(chunk, target.read_weights)
             if weights is not None:
-                chunk = self._leave_out(chunk, weights == 0, _NO_WEIGHT, "sample weight 0")
+                chunk = self._leave_out(
+                    chunk, weights == 0, "without weight", "sample weight 0", is_bad=False
+                )
             for name in target.names:
                 mask = labels.missing_labels(chunk.batch[name], target.encoder)
                 chunk = self._require(chunk, mask, "label", name)
@@ -288,7 +284,10 @@ class ChunkReader:
                 if self._missing == "error" and not self._skip:
                     advice = 'fill it in, or train with data.missing = "impute" or "drop"'
                     raise DataError(f"{self._locate(chunk, mask)}: {problem}: {advice}")
-                chunk = self._leave_out(chunk, mask, "with missing values (data.missing)", problem)
+                reason = "with missing values (data.missing)"
+                chunk = self._leave_out(
+                    chunk, mask, reason, problem, is_bad=self._missing != "drop"
+                )
         return chunk
 
     def _require(self, chunk: Chunk, missing: Mask, what: str, name: str) -> Chunk:
@@ -297,7 +296,9 @@ class ChunkReader:
         if missing.any() and not (self._skip or self._missing == "drop"):
             error = InvalidRow(f"{self._locate(chunk, missing)}: {problem}: fill it in")
             raise error.with_advice(f", or {SKIP_ADVICE}")
-        return self._leave_out(chunk, missing, f"without a {what}", problem)
+        return self._leave_out(
+            chunk, missing, f"without a {what}", problem, is_bad=self._missing != "drop"
+        )
 
     def _valid(self, chunk: Chunk, read: Callable[[pa.RecordBatch], T]) -> tuple[Chunk, T]:
         while True:
@@ -316,13 +317,19 @@ class ChunkReader:
                     continue
                 if not self._skip:
                     raise self._cell_error(self._locate(chunk, mask), error) from None
-                chunk = self._leave_out(chunk, mask, _INVALID, str(error))
+                chunk = self._leave_out(
+                    chunk, mask, "as invalid (data.on_error)", str(error), is_bad=True
+                )
             except DataError as error:
                 raise DataError(f"{self._data.name}: {error}") from None
 
-    def _leave_out(self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str) -> Chunk:
+    def _leave_out(
+        self, chunk: Chunk, mask: npt.NDArray[Any], reason: str, problem: str, *, is_bad: bool
+    ) -> Chunk:
         if mask.any():
             self._reasons[reason] += int(mask.sum())
+            if is_bad:
+                self._bad_reasons[reason] = self._reasons[reason]
             self._examples.setdefault(reason, (int(chunk.positions[mask.argmax()]), problem))
         return chunk.without(mask)
 
