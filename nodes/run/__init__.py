@@ -95,7 +95,7 @@ if TYPE_CHECKING:
         non_default_keys,
         resume_options,
     )
-    from nodes.run.progress_bar import REDRAW_INTERVAL, ProgressDisplay, show_transfer
+    from nodes.run.progress_bar import REDRAW_INTERVAL, ProgressMeter, show_transfer
     from nodes.run.sampling import (
         AUGMENTATION_STREAM,
         BLOCK_ORDER_STREAM,

@@ -18,7 +18,7 @@ LINE_INTERVAL = 10.0
 BAR_WIDTH = 20
 
 
-class ProgressDisplay:
+class ProgressMeter:
     """A context manager that draws a progress bar on a terminal, or else prints occasional lines.
 
     Args:
@@ -74,7 +74,7 @@ def show_transfer(stage: str) -> Iterator[Callable[[int], None]]:
     """
     context = copy_context()
     done = 0
-    progress = ProgressDisplay(stage, None, "MB")
+    progress = ProgressMeter(stage, None, "MB")
 
     def advance(size: int) -> None:
         nonlocal done

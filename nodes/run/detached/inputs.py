@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nodes.run.progress_bar import ProgressDisplay
+from nodes.run.progress_bar import ProgressMeter
 from nodes.run.settings import RunSettings
 from paramserver.checkpoint import Checkpoint, ObjectUrl, encode_manifest
 from paramserver.errors import BadCheckpoint, BlobUnavailable
@@ -86,7 +86,7 @@ def checkpoint_files(checkpoint: Checkpoint) -> InputFiles:
 
 async def submit(runs: StoredRuns, name: str, inputs: RunInputs) -> RunState:
     """Upload a run's inputs with `StoredRuns.submit`, and show the progress of the upload."""
-    with ProgressDisplay("copying to the cluster", len(inputs.files), "files") as progress:
+    with ProgressMeter("copying to the cluster", len(inputs.files), "files") as progress:
         return await runs.submit(name, inputs.recipe, inputs.files, lambda: progress.advance(1))
 
 

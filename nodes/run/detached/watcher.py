@@ -18,7 +18,7 @@ from nodes.run.detached.downloading import Download, read_result
 from nodes.run.detached.handle import DetachedRun
 from nodes.run.detached.marker import final_state
 from nodes.run.detached.output import OutputReader
-from nodes.run.progress_bar import ProgressDisplay
+from nodes.run.progress_bar import ProgressMeter
 from paramserver.base import cancel_and_wait, echo
 from paramserver.errors import (
     BadCheckpoint,
@@ -144,7 +144,7 @@ class RunWatcher:
             if not self._follow:
                 raise DirectoryInUse(notice)
             echo(f"{notice}: this one takes over if that one ends first")
-        with ProgressDisplay("downloading the run", None, "MB") as progress:
+        with ProgressMeter("downloading the run", None, "MB") as progress:
             received = 0
             while True:
                 if not self._holds_lock:

@@ -28,7 +28,7 @@ from nodes.builtin.data.tabular.selection import choose_features, find_labels
 from nodes.builtin.data.tabular.split_leaks import find_split_leak
 from nodes.builtin.data.tabular.training import verbatim_columns
 from nodes.errors import DataError
-from nodes.run import Cache, ProgressDisplay
+from nodes.run import Cache, ProgressMeter
 from paramserver.base import Doubles, pluralize
 
 SAMPLE_ROWS = 50_000
@@ -51,7 +51,7 @@ def analyze_tabular(config: DataConfig, *, choose_sparse: bool = False) -> Analy
     assert config.path is not None
     with (
         Cache.default().scratch() as scratch,
-        ProgressDisplay(f"reading {config.path}") as progress,
+        ProgressMeter(f"reading {config.path}") as progress,
     ):
         options = ReadOptions(config, scratch=scratch, progress=progress.update)
         source = open_split(config, config.path, options)

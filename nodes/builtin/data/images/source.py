@@ -27,7 +27,7 @@ from nodes.builtin.data.preparation.writer import BlockWriter
 from nodes.builtin.data.pretrained import SCALING_KEYS, Pretrained
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import ProgressDisplay
+from nodes.run import ProgressMeter
 from paramserver.base import echo, pluralize
 
 Batch = tuple[npt.NDArray[np.intp], npt.NDArray[Any]]
@@ -239,7 +239,7 @@ def _read(
     decoded, so that one error can list all bad files.
     """
     problems: dict[str, str] = {}
-    with ProgressDisplay(f"decoding {path.name}", len(files), "files") as progress:
+    with ProgressMeter(f"decoding {path.name}", len(files), "files") as progress:
         for start in range(0, len(files), image.batch_rows):
             x, failed = image.read(files[start : start + image.batch_rows])
             problems |= {files[start + index]: problem for index, problem in failed.items()}

@@ -33,7 +33,7 @@ from nodes.builtin.data.preparation.shifts import OFFSETS, with_shifts
 from nodes.builtin.data.preparation.splitting import SPLIT_CODES
 from nodes.builtin.data.schema import Schema
 from nodes.errors import DataError
-from nodes.run import Cache, ProgressDisplay, Reservation
+from nodes.run import Cache, ProgressMeter, Reservation
 from paramserver.base import Doubles, content_hash
 from paramserver.checkpoint import Tensors, encode_tensors
 from paramserver.operating_system import allowed_cores
@@ -272,7 +272,7 @@ class BlockWriter:
         low = math.inf
         high = -math.inf
         moments = None
-        with ProgressDisplay(f"shuffling {self._name}", self._scatter.rows) as progress:
+        with ProgressMeter(f"shuffling {self._name}", self._scatter.rows) as progress:
             for block in self._training_blocks():
                 self._blocks["train"].append(block.info)
                 self._weights["train"] += block.weights

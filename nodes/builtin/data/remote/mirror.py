@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 
 from nodes.builtin.data.config import SOURCE_KEYS, DataConfig
 from nodes.errors import DataError, InvalidRow
-from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, ProgressDisplay
+from nodes.run import NESTED_SIZE_FILE, REDRAW_INTERVAL, Cache, ProgressMeter
 from paramserver.base import LOG_FOLDERS, content_hash, find_tables, replace_in_echo, table_refusal
 from paramserver.checkpoint import Bucket, ObjectInfo, ObjectUrl, parse_location
 from paramserver.errors import UserError
@@ -143,7 +143,7 @@ class Mirror:
         shown = 0
         megabytes = sum(item.size for item in objects) // 10**6
         try:
-            with ProgressDisplay(f"downloading {self._url}", megabytes, "MB") as progress:
+            with ProgressMeter(f"downloading {self._url}", megabytes, "MB") as progress:
                 for future in [pool.submit(download, item) for item in objects]:
                     while True:
                         done = wait((future,), REDRAW_INTERVAL).done

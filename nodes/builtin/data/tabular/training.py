@@ -62,7 +62,7 @@ from nodes.builtin.data.tabular.split_leaks import (
     splits_at_random,
 )
 from nodes.errors import DataError
-from nodes.run import FIT_SAMPLE_STREAM, Cache, ProgressDisplay, random_words
+from nodes.run import FIT_SAMPLE_STREAM, Cache, ProgressMeter, random_words
 from paramserver.base import Doubles, Floats, echo, suppress_echo
 
 SAMPLE_ROWS = 200_000
@@ -82,7 +82,7 @@ def prepare_tabular(config: DataConfig, preparation: Preparation) -> Dataset:
     _check_held_out_files(config, config.path)
     with contextlib.ExitStack() as stack:
         scratch = stack.enter_context(Cache.default().scratch())
-        with ProgressDisplay(f"reading {name}") as progress:
+        with ProgressMeter(f"reading {name}") as progress:
             known = base.schema.tabular if base else None
             options = replace(
                 reading_as_trained(known, config), scratch=scratch, progress=progress.update
@@ -375,7 +375,7 @@ class _TrainingRows:
         """Preprocess every valid row with ``pipeline``, and pass it to ``writer`` with its split."""
         reader = self._reader()
         encode = pipeline_encoder(pipeline, paths)
-        with ProgressDisplay(f"preparing {self.name}", int(self.counts.sum())) as progress:
+        with ProgressMeter(f"preparing {self.name}", int(self.counts.sum())) as progress:
             for chunk, y, splits in self._assigned(reader, pipeline.dense_width):
                 valid, x = reader.encode(chunk, encode)
                 writer.add(splits[valid], reader.weigh(x, chunk, valid), y[valid])

@@ -24,7 +24,7 @@ from nodes.builtin.data.readers.text_files import open_text
 from nodes.builtin.data.schema import Schema
 from nodes.builtin.data.text.shakespeare import find_shakespeare
 from nodes.errors import DataError
-from nodes.run import Cache, ProgressDisplay
+from nodes.run import Cache, ProgressMeter
 
 DEFAULT_CONTEXT_LENGTH = 64
 """The default of `data.context_length`, in characters."""
@@ -179,7 +179,7 @@ def read_text(
 
 def _code_points(path: Path, encoding: str) -> Iterator[tuple[Path, int, npt.NDArray[np.uint32]]]:
     """Yield a text in chunks, each as its file, the number of its first line, and its code points."""
-    with ProgressDisplay(f"reading {path.name}", unit="characters") as progress:
+    with ProgressMeter(f"reading {path.name}", unit="characters") as progress:
         for file in _files(path):
             line = 1
             with open_text(file, encoding, whole_lines=False) as text:
