@@ -105,6 +105,17 @@ def test_changes_are_reported_and_not_learned(events: Path) -> None:
     assert run.rows() == numbers(0, 1, 2)
 
 
+def test_corrected_rows_are_learned_if_they_are_appended(events: Path) -> None:
+    deltalake.write_deltalake(str(events), table_of(numbers(0)))
+    run = RowFollower(events, events.parent)
+    deltalake.write_deltalake(str(events), table_of(numbers(1)), mode="overwrite")
+    assert run.rows() == numbers(0)
+    assert "only appended rows are learned" in run.warning()
+    deltalake.DeltaTable(events).delete()
+    deltalake.write_deltalake(str(events), table_of(numbers(1)), mode="append")
+    assert run.rows() == numbers(0, 1)
+
+
 def test_the_rows_that_a_merge_inserts_are_learned_or_counted(events: Path) -> None:
     deltalake.write_deltalake(str(events), table_of(numbers(0)))
     run = RowFollower(events, events.parent)

@@ -29,6 +29,7 @@ from nodes.builtin.data.following.file_log import (
 from nodes.builtin.data.following.folder import FileStamp, name_in
 from nodes.builtin.data.following.reading import (
     PreparedFile,
+    echo_plain_paths,
     file_path,
     prepare_file,
     sniff,
@@ -42,7 +43,7 @@ from nodes.builtin.data.following.review import (
     review_files,
 )
 from nodes.builtin.data.following.rewrites import compare_rows, rewrite_warnings
-from nodes.builtin.data.following.unused import describe_unused
+from nodes.builtin.data.following.unused import ValueHistory, describe_unused
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.driver.file_summary import summarize_file
 from nodes.builtin.driver.resume import inherited_schema
@@ -95,6 +96,7 @@ class FileFeed:
         if name_in(self._root, run) is not None:
             raise UserError(f"{run} is inside the followed {self._root}: choose another --output")
         self._follow = recipe.follow
+        self._values = ValueHistory()
         self._skipped_rows = 0
         self._counted_records = 0  # the log's length when `_skipped_rows` was summed
         self.poll_interval = recipe.follow.poll
@@ -162,7 +164,8 @@ class FileFeed:
 
     def _load_first(self, name: str, base: Pretrained | None) -> None:
         config = self._config.model_copy(update={"path": file_path(self._root, name)})
-        self._fitted = load_dataset(config, base)
+        with echo_plain_paths():
+            self._fitted = load_dataset(config, base)
         self._offer(None)
 
     def next_file(self, after: int) -> NewFile | None:
@@ -298,6 +301,8 @@ class FileFeed:
     def _admit(self, copies: Path, file: FileRecord) -> tuple[Dataset, FileRecord]:
         """Prepare a new file, and return its rows, and its record with what they have lost."""
         prepared = self._prepare(copies, file.name, self._follow.max_bad_fraction)
+        for line in self._values.add(prepared.counts, prepared.dataset.examples).lines():
+            echo(_printable(f"{self._root / file.name}: {line}"))
         record = replace(file, skipped_rows=prepared.skipped_rows, unused=prepared.unused)
         return prepared.dataset, record
 

@@ -7,7 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from nodes.builtin.data import DataConfig, Dataset
-from nodes.builtin.data.following.reading import file_path, wait_for_first_file, watch
+from nodes.builtin.data.following.reading import (
+    echo_plain_paths,
+    file_path,
+    wait_for_first_file,
+    watch,
+)
 from nodes.builtin.data.paths import find_files, pattern_root
 from nodes.builtin.data.pretrained import Pretrained
 from nodes.builtin.data.readers.tabular.parts import ReadOptions
@@ -53,7 +58,8 @@ def infer_follow_recipe(
         data = column_keys(recipe, chooses_model=not own_model and may_be_sparse(recipe, given))
         config = DataConfig.model_validate(recipe.data.model_dump(exclude_unset=True) | data)
         recipe = recipe.model_copy(update={"data": config})
-    document = infer_recipe(recipe, given, base, own_model=own_model)
+    with echo_plain_paths():
+        document = infer_recipe(recipe, given, base, own_model=own_model)
     document.pop("early_stopping", None)
     return document | {"data": document["data"] | data, "train": _endless(document["train"])}
 

@@ -207,4 +207,6 @@ def _changed(record: DeltaRecord, cause: str, inserted: int = 0) -> DeltaRecord:
             warning += (
                 f", not even its {pluralize(inserted, 'inserted row')}: insert in a separate commit"
             )
+        else:
+            warning += ": only appended rows are learned"
     return replace(record, warning=warning)

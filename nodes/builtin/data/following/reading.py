@@ -116,6 +116,11 @@ def file_path(root: Path, name: str) -> Path:
     return root / glob.escape(name).replace("=", "[=]", 1)
 
 
+def echo_plain_paths() -> contextlib.AbstractContextManager[object]:
+    """Make messages show a `file_path` such as ``day[=]1/a.csv`` as ``day=1/a.csv``."""
+    return replace_in_echo("[=]", "=")
+
+
 class PreparedFile(NamedTuple):
     """The training rows of a file, and what was lost on the way.
 
@@ -123,11 +128,13 @@ class PreparedFile(NamedTuple):
         dataset: The rows.
         skipped_rows: The number of malformed or invalid rows that were left out.
         unused: A message for each column of which the model loses much, and under "" for whole rows.
+        counts: The unusual values, which have not been printed.
     """
 
     dataset: Dataset
     skipped_rows: int
     unused: dict[str, str]
+    counts: ValueCounts
 
 
 def prepare_file(
@@ -153,7 +160,7 @@ def prepare_file(
     assert known is not None
     scratch = copies / ".scratch"
     bad = BadRows()
-    counts = ValueCounts()
+    counts = ValueCounts(quiet=True)
     options = replace(reading_as_trained(known, config), scratch=scratch, bad_rows=bad)
     try:
         scratch.mkdir()
@@ -182,7 +189,8 @@ def prepare_file(
                     )
                 if is_frequent(skipped, rows):
                     unused[""] = problem
-                return PreparedFile(writer.finish(), skipped, unused | unused_values(counts, rows))
+                unused |= unused_values(counts, rows)
+                return PreparedFile(writer.finish(), skipped, unused, counts)
     except DataError as error:
         raise DataError(
             str(error).replace(str(path), shown).replace(str(copies), str(root))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Container
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -24,10 +25,37 @@ MIN_SAMPLE_ROWS = 100
 """In fewer rows, the id of an event cannot be told from a feature."""
 RECENT_FILES = 10
 """Health reports what the model could not use in a file until this many more have been learned."""
+COMPARED_FILES = 100
+_ADVICE = "start a new run from more typical data, or accept this with follow.ignored_columns"
 _LOST_VALUES: dict[Event, str] = {
     "unseen": "categories that are not in the model's vocabulary",
     "outside": "numbers that are clipped to the fitted range",
 }
+
+
+class ValueHistory:
+    """Keeps the log free of the unusual values that most files have, such as a column's empty cells."""
+
+    def __init__(self) -> None:
+        self._shares = deque[dict[tuple[Event, str], float]](maxlen=COMPARED_FILES)
+
+    def add(self, counts: ValueCounts, rows: int) -> ValueCounts:
+        """Record the counts of a file with ``rows`` rows, and return those that are worth printing.
+
+        Compared with every recent file, their share of the rows has more than doubled, or that of the
+        other rows has more than halved. So a column that goes from 70 % to 100 % missing is printed.
+        """
+        risen = ValueCounts()
+        shares = {}
+        for event in counts.counts:
+            for column, count in counts.by_column(event).items():
+                key = (event, column)
+                shares[key] = min(count / rows, 1)
+                highest = max((file.get(key, 0) for file in self._shares), default=0)
+                if shares[key] > min(2 * highest, (1 + highest) / 2):
+                    risen.count(event, column, count, counts.examples.get(key))
+        self._shares.append(shares)
+        return risen
 
 
 def is_frequent(count: int, rows: int) -> bool:
@@ -86,7 +114,12 @@ def describe_unused(log: FileLog, ignored: Container[str]) -> str:
     """Return the health warning about the columns that the model could not use lately, or ""."""
     messages: dict[str, str] = {}
     for file in islice(log.learnable_files(), RECENT_FILES):
+        prefix = f"{file.name}: "
         for column, text in file.unused.items():
-            if column not in ignored:
-                messages.setdefault(column, f"{file.name}: {text}"[:MAX_PROBLEM_CHARS])
-    return join_first(list(messages.values()), 3, separator="; ")
+            if column not in ignored and column not in messages:
+                messages[column] = f"{prefix}{text}"[:MAX_PROBLEM_CHARS]
+                prefix = ""
+    warning = join_first(list(messages.values()), 3, separator="; ")
+    if any(messages):  # bad rows belong to no column, and the advice does not help with them
+        warning += f": {_ADVICE}"
+    return warning

@@ -231,11 +231,13 @@ class ValueCounts:
         counts: The number of affected rows, for each column and each kind of event, such as an imputed
             value.
         examples: The first affected value, with the same keys as ``counts``.
+        quiet: The reader of the rows does not print the `lines`, because its caller reports them.
     """
 
     strict: bool = True
     counts: dict[Event, dict[str, int]] = field(default_factory=dict)
     examples: dict[tuple[Event, str], str] = field(default_factory=dict)
+    quiet: bool = False
 
     def count(self, event: Event, column: str, rows: int, example: str | None = None) -> None:
         """Record that ``event`` happened in ``rows`` rows of a column."""

@@ -257,7 +257,9 @@ class ChunkReader:
             for reason, _ in self._bad_reasons.most_common(1):
                 row, problem = self._examples[reason]
                 data.bad_rows.example = f"{data.locate(row)}: {problem}"
-        for line in (*lines, *(f"{data.name}: {line}" for line in self.counts.lines())):
+        if not self.counts.quiet:
+            lines += [f"{data.name}: {line}" for line in self.counts.lines()]
+        for line in lines:
             echo(line)
 
     def _complete(self, chunk: Chunk) -> Chunk:

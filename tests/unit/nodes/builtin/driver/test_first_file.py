@@ -233,3 +233,25 @@ def test_rewritten_rows_are_recognized_by_their_ids(events: Path, is_merge: bool
     write(events / "1.csv", len(users), user_id=users)
     drain(feed)
     assert ("rewritten_input" in feed.warnings()) == is_merge
+
+
+def test_unused_input_names_a_file_once_and_gives_advice(events: Path) -> None:
+    write(events / "0.csv", x=[1, 2, 3])
+    write(events / "1.csv", x=[1, 900], new=[1])
+    feed = start(events)
+    drain(feed)
+    warning = feed.warnings()["unused_input"]
+    parts = ["1.csv", "'x'", "'new'", "follow.ignored_columns"]
+    assert [warning.count(part) for part in parts] == [1, 1, 1, 1]
+
+
+def test_missing_values_are_printed_only_when_they_rise(
+    events: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for day, missing in enumerate([1, 1, 0, 1, 7, 8, 10, 10]):
+        write(events / f"day={day}" / "a.csv", x=[None] * missing + [*range(10 - missing)])
+    assert len(drain(start(events))) == 7
+    log = capsys.readouterr().err
+    files = [line.split(": ")[0] for line in log.splitlines() if "imputed" in line]
+    assert files == [f"{events}/day={day}/a.csv" for day in (0, 4, 6)]
+    assert "[=]" not in log
