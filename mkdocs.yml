@@ -98,9 +98,11 @@ nav:
           - reference/task-api.md
           - reference/errors.md
       - reference/drift.md
-      - reference/followed-columns.md
       - reference/files.md
       - reference/followed-sources.md
+      - reference/followed-columns.md
+      - reference/serving.md
+      - reference/versioned-tables.md
       - reference/client-memory.md
       - reference/pipeline-steps.md
       - reference/ssh-hosts.md
