@@ -18,10 +18,9 @@ import numpy as np
 
 import paramserver
 
-# an actor plays its episodes side by side
-ACTORS = 3
-EPISODES = 32
-MAX_STEPS = 500
+ACTORS = 3  # the processes that play episodes
+EPISODES = 32  # the episodes that an actor plays side by side
+MAX_STEPS = 500  # the length at which an episode is cut off
 SOLVED = 475  # the mean length of an episode at which training ends
 MAX_LAG = 4  # episodes of a policy that is more versions behind are discarded
 STEP_SIZE = 0.3

@@ -70,7 +70,7 @@ PROBABILITIES = np.random.default_rng(7).dirichlet(np.ones(COLUMNS), ROWS).astyp
 def relative_error(
     got: np.ndarray, expected: np.ndarray, floor: float = 0.0, *, order: float = 2
 ) -> float:
-    """Return the norm of ``got - expected``, divided by that of `expected` or by a larger `floor`.
+    """Return ``norm(got - expected) / max(norm(expected), floor)``.
 
     `order` selects the norm, as in `numpy.linalg.norm`. Elements for which the reference is NaN or
     infinite are ignored. Any other such element in `got` makes the error infinite.
@@ -111,7 +111,7 @@ class _Case:
         self._arrays: list[Array] = []
 
     def array(self, values: tuple[int, ...] | np.ndarray) -> Array:
-        """Return an array with the given values, or with normally distributed ones of a shape."""
+        """Upload `values` to a new device array. If `values` is a shape, the array is random."""
         if isinstance(values, tuple):
             values = self._rng.standard_normal(values, np.float32) / 2
         self._arrays.append(array := self.engine.empty(values.shape, values.dtype.type))
@@ -127,7 +127,7 @@ class _Case:
         return self.engine.empty(shape)
 
     def call(self, function: Callable[..., object], *arguments: Any, **options: Any) -> None:
-        """Call an operation with an `array` in place of each shape and each NumPy array."""
+        """Call an operation, after converting its shape and NumPy arguments to device arrays."""
 
         def convert(one: Any) -> Any:
             if isinstance(one, list):
@@ -148,7 +148,10 @@ Check = Callable[[_Case], None]
 
 
 def _call(function: Callable[..., object], *arguments: Any, **options: Any) -> dict[str, Check]:
-    """Return the check that calls one operation, by that operation's name; see `_Case.call`."""
+    """Return an entry of `CHECKS` that calls one operation, and is named after it.
+
+    `_Case.call` describes the arguments.
+    """
     return {function.__name__: lambda case: case.call(function, *arguments, **options)}
 
 

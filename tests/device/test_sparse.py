@@ -17,8 +17,9 @@ from tests.device.arrays import as_numpy, get, normal, put
 from tests.device.gradients import assert_gradient
 
 USED = 11
+"""The number of a table's rows that a minibatch uses."""
 SPARE = 3
-"""The rows of a table that a minibatch uses, and those after them."""
+"""The number of unused rows that follow the used ones."""
 SPECS = [
     BagSpec(1),
     BagSpec(1, mean=True),

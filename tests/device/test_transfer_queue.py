@@ -17,8 +17,9 @@ from tests.device.arrays import get, normal
 from tests.harness.devices import as_gpu, without_inline_queue
 
 CHUNK = 64
+"""The number of float32 elements in a slot of the transfer queue."""
 SLOTS = 4
-"""The elements of a slot, and the number of slots."""
+"""The number of slots in the transfer queue."""
 
 
 @pytest.fixture(scope="module")

@@ -313,7 +313,10 @@ class DeviceContext:
         return buffer
 
     def _transfers_for(self, host: np.ndarray) -> transfer_queue.TransferQueue | None:
-        """Return the transfer queue, which is opened on first use, if it is to copy `host`."""
+        """Return the transfer queue with which to copy `host`, or None to use the compute queue.
+
+        Only large copies to or from a GPU's own memory use that queue. It is opened on first use.
+        """
         info = self.info
         if info.is_host or not info.dedicated_memory or host.nbytes < transfer_queue.MIN_BYTES:
             return None

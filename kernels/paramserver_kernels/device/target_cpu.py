@@ -41,8 +41,9 @@ Debian's builds of PoCL derive their target CPU from this name.
 """
 
 THREADED_PREFIXES = ("pthread-", "cpu-")
+"""The name prefixes of PoCL's multithreaded CPU device, before and since PoCL 4."""
 INLINE_PREFIXES = ("basic-", "cpu-minimal-")
-"""Name prefixes of PoCL's multithreaded and single-threaded CPU devices, before and since PoCL 4."""
+"""The name prefixes of PoCL's single-threaded CPU device, before and since PoCL 4."""
 POCL_DEVICES = "pthread cpu cpu-tbb basic cpu-minimal"
 """The value of the variable POCL_DEVICES that enables PoCL's multi- and single-threaded devices.
 

@@ -31,8 +31,9 @@ TILES = (64, 32, 16)
 ENOUGH_GROUPS = 128
 """The number of work-groups that a launch should have: about the compute units of a large GPU."""
 MIN_SLICE = 256
+"""The shortest slice into which split-K divides the inner dimension. It affects the rounding."""
 MAX_SLICES = 64
-"""The limits on the steps of K in a slice, and on the number of slices. Both affect the results."""
+"""The most slices into which split-K divides the inner dimension. It affects the rounding."""
 
 _GROUP = (GROUP_SIDE * GROUP_SIDE, 1)
 

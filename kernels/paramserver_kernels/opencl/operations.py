@@ -19,7 +19,10 @@ GRAIN_NS = 2000.0
 """The approximate nanoseconds that one work-item needs for its minimum number of items (its grain)."""
 
 WARM_UP_BYTES = 16
-"""The size of each array of a warm-up launch, in which a team computes one item (see cl/team.cl)."""
+"""The size of each placeholder array that is passed to a kernel's warm-up launch.
+
+The arrays cannot be empty, because a work-group may still compute one item (see cl/team.cl).
+"""
 
 
 class Operations:

@@ -25,8 +25,9 @@ from paramserver_kernels.opencl.tiling import SHAPE_CLASSES, ShapeClass, TuningC
 
 FORMAT_VERSION = 1
 QUICK_TIMEOUT = 10.0
+"""The time limit, in seconds, of the quick search on a device's first use."""
 FULL_TIMEOUT = 90.0
-"""The time limits, in seconds, of the quick search on first use and of the full search."""
+"""The time limit, in seconds, of the full search."""
 ROUND_DURATION = 0.002
 """Seconds for which one configuration is timed per round."""
 ROUNDS = 3

@@ -23,7 +23,10 @@ TILE = 64
 It corresponds to the tiles of attention.cl.
 """
 GROUP = WorkGroup(128, 32)
-"""On a GPU, 128 work-items compute 32 positions of one head. `TILE` must be a multiple of that."""
+"""The work-group on a GPU, in which 128 work-items compute 32 positions of one head.
+
+`TILE` must be a multiple of the number of positions.
+"""
 GRAIN = 1 << 16
 """Minimum multiply-adds per work-item on a CPU."""
 

@@ -49,9 +49,10 @@ NS_PER_VALUE = 1.0
 """The approximate nanoseconds that a kernel needs per value on one core."""
 
 _QUANTIZERS = {"int8": (8, 256), "int4": (4, 64)}
-# magnitudes as bfloat16 bits
 _TINY = 0x0D80
+"""The bfloat16 bit pattern of 2**-100, the smallest scale of a block other than 0."""
 _LARGEST = 0x7F7F
+"""The bit pattern of the largest finite bfloat16."""
 _LARGEST_FLOAT = np.uint32(_LARGEST << 16).view(np.float32)
 
 

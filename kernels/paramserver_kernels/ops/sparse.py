@@ -30,13 +30,14 @@ from paramserver_kernels.errors import KernelError
 GRAIN = 4096
 """Minimum multiply-adds per work-item on a CPU (the grain size)."""
 COLUMNS_PER_CPU_PART = 32
-MAX_CPU_PARTS = 16
-GPU_PARTS = 256
-"""The limits on the number of work-groups (parts) that compute a table's gradient.
+"""The table columns for each work-group (part) that computes a table's gradient on a CPU.
 
-Every work-group scans all entries of the minibatch. On a CPU, using several pays off only if the
-table's rows are wide.
+Every work-group scans all entries of the minibatch, so several pay off only if the rows are wide.
 """
+MAX_CPU_PARTS = 16
+"""The most work-groups that compute a table's gradient on a CPU."""
+GPU_PARTS = 256
+"""The most work-groups that compute a table's gradient on a GPU."""
 
 
 class Bags(NamedTuple):

@@ -21,8 +21,9 @@ from paramserver_kernels.errors import KernelError
 GRAIN = 4096
 """Minimum elements per work-item on a CPU (the grain size)."""
 COPIED_AXES = 6
+"""The maximum number of axes that the kernel in strided.cl copies along."""
 SUMMED_AXES = 3
-"""The maximum numbers of axes that the kernel in strided.cl copies along and sums over."""
+"""The maximum number of axes that the kernel in strided.cl sums over."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,10 @@ class _Session(TrainingSession):
     """A session whose driver's peer is also the only shard and the only worker."""
 
     def _connect(self, peers: Peers) -> None:
-        """Start no process, which would cost more than training a small model."""
+        """Check that the run asks for only one local peer, which is this process.
+
+        No other process is started, because that would take longer than training a small model.
+        """
         if len(peers.job.commands) > 1 or peers.job.config.on != "local":
             raise ConfigurationError(
                 "an estimator has one local peer: use paramserver.train for more"

@@ -22,8 +22,10 @@ KnownIds = Callable[[npt.NDArray[np.int64]], npt.NDArray[np.bool_]]
 
 
 MIN_ASSIGNED_CELLS = 1 << 13
-"""`np.add.at` holds the GIL, which stalls training while another thread reads ahead. From this many
-entries on, it pays to check that no cell repeats, and then to assign them instead.
+"""The fewest sparse entries for which indexed assignment is tried instead of `np.add.at`.
+
+`np.add.at` holds the GIL, which stalls training while another thread reads ahead. Assignment is
+correct only if no cell repeats, and checking that pays off only for many entries.
 """
 
 

@@ -12,11 +12,17 @@ from nodes.builtin.data.schema import Schema
 from nodes.builtin.inference.metric_state import MetricState
 
 MAX_RATES = 16
-"""The file log keeps a summary of every file, so a summary has only its most frequent classes."""
+"""The number of most frequent classes whose shares of the rows a file's summary records.
+
+The limit bounds the size of the file log, which keeps a summary of every file.
+"""
 
 
 def summarize_file(schema: Schema, state: MetricState, metrics: Mapping[str, Any]) -> FileSummary:
-    """Return the summary of a file, given its ``state`` and the ``metrics`` computed from that."""
+    """Summarize the labels and the model's scores on one file of a follow run.
+
+    ``state`` holds the statistics of the file's evaluation, from which ``metrics`` were computed.
+    """
     rows = state.rows
     if schema.task == "regression":
         *sums, weight = state.sums

@@ -20,14 +20,16 @@ from nodes.builtin.driver.task import RecipeTask
 from paramserver.config import BATCH_NORM_EXAMPLES
 
 FLOPS_PER_MULTIPLY_ADD = 6
-"""A multiply-add is two operations, and the backward pass costs twice as much as the forward pass."""
-LAYER_FLOPS_PER_CORE = 4e7
-"""A core is worth waking for a layer that gives it this many operations in a step."""
-PEER_FLOPS = 1e9
-PEER_FLOPS_PER_PARAMETER = 500
-"""The operations that a peer must compute in a step, in all and for each parameter, to outweigh its
-requests and its copies of the model.
+"""The floating-point operations of a training step for each multiply-add of its forward pass.
+
+A multiply-add is two operations, and the backward pass costs twice as much as the forward pass.
 """
+LAYER_FLOPS_PER_CORE = 4e7
+"""The floating-point operations per step that a layer needs to make use of one more core."""
+PEER_FLOPS = 1e9
+"""The fixed cost of a peer's requests in one step, expressed in floating-point operations."""
+PEER_FLOPS_PER_PARAMETER = 500
+"""The cost of a peer's copies of one parameter in a step, expressed in floating-point operations."""
 GPU_SPEEDUP = 50
 """How much faster than a core a GPU is assumed to compute. Exchanging a model takes as long on both."""
 UNSYNCHRONIZED_PEERS = 2

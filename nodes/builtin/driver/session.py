@@ -144,7 +144,11 @@ class TrainingSession(Session[Plan[RecipeTask]]):
             feed.begin()
 
     def _open_feed(self, recipe: Recipe) -> FileFeed:
-        """Return the files of a follow run, which must stay in the output that has its file log."""
+        """Return the `FileFeed` that supplies a follow run with its data files.
+
+        A follow run can be resumed only in its original output location, which holds its file log. Any
+        other location, or a checkpoint that the user has named, raises `UserError`.
+        """
         from nodes.builtin.driver.feed import FileFeed  # slow to import
 
         if self._checkpoint is not None:

@@ -43,11 +43,17 @@ if TYPE_CHECKING:
 
 LISTS = ("classes", "confusion", "targets")
 MAX_LIST_ROWS = 200
-"""Longer lists are omitted from a run's result; ``paramserver evaluate --json`` has them."""
+"""The most rows of a list of metrics, such as the confusion matrix, in a run's result.
+
+Longer lists are omitted; ``paramserver evaluate --json`` has them.
+"""
 APPLY_DELTA = Optimizer(name="sgd", learning_rate=1.0)
 """The shards' optimizer when workers train locally: it subtracts each push from the weights."""
 SOLVER_MICROBATCHES_PER_WORKER = 4
-"""Several microbatches per worker let fast workers take over a straggler's share of a solver's pass."""
+"""The default number of microbatches per worker in a solver's pass over the data.
+
+With several each, fast workers can take over a straggler's share.
+"""
 
 
 class RecipeTask:
@@ -82,7 +88,7 @@ class RecipeTask:
         return untrained_loss(self.model, self.dataset, self.recipe.seed, self.class_weights)
 
     def start_from(self, weights: Floats) -> None:
-        """Raise `untrained_loss` to the loss of a warm start's ``weights``, if that is greater.
+        """Increase `untrained_loss` to the loss of a warm start's ``weights``, if that is greater.
 
         A trained model can be far worse on new data than an untrained one, without having diverged.
         """
@@ -185,7 +191,7 @@ class RecipeTask:
 
     @property
     def min_examples(self) -> int:
-        """See `TableRunSpec.min_examples`."""
+        """The fewest examples that a microbatch should have; see `TableRunSpec.min_examples`."""
         train = self.recipe.train
         if train.microbatches or not self.model.uses_batch_statistics:
             return 1

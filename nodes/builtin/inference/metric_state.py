@@ -34,7 +34,7 @@ EXPONENTS = 512
 
 Int64Array = npt.NDArray[np.int64]
 _RowScores = tuple[Doubles, npt.NDArray[np.bool_], Int64Array]
-"""Each row's loss, whether it is a hit, and its cells of the confusion matrix."""
+"""Each row's loss, whether its prediction is correct, and its cells of the confusion matrix."""
 _UNWEIGHTED: tuple[Floats, Int64Array, Int64Array] = (
     np.empty(0, np.float32),
     np.empty(0, np.int64),
@@ -77,7 +77,10 @@ class MetricState:
     weight_sums: Int64Array
 
     def cell_totals(self) -> Doubles:
-        """Return the total sample weight in each confusion cell of ``pairs``, or else its rows."""
+        """Return the total sample weight of each confusion matrix cell that ``pairs`` lists.
+
+        Without sample weights, each row counts as 1.
+        """
         if not len(self.weight_keys):
             return self.counts.astype(np.float64)
         cells, exponents = np.divmod(self.weight_keys, EXPONENTS)
@@ -155,7 +158,7 @@ def merge_states(states: Sequence[MetricState]) -> MetricState:
 def _sum_by_key(
     keys: list[Int64Array], values: list[npt.NDArray[Any]]
 ) -> tuple[Int64Array, Int64Array]:
-    """Return the distinct keys in ascending order, and the sum of the whole numbers that each has."""
+    """Group integer ``values`` by key, and return the sorted distinct keys and their sums."""
     distinct, inverse = np.unique(np.concatenate(keys), return_inverse=True)
     sums = np.zeros(len(distinct), np.int64)
     np.add.at(sums, inverse, np.concatenate(values).astype(np.int64))

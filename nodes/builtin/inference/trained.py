@@ -62,7 +62,10 @@ THRESHOLD = 0.5
 RENAME_ADVICE = "train with a query that gives new names to the columns that it changes"
 
 READING_KEYS = ("header", "missing", "on_error", "delimiter", "decimal", "encoding")
-"""The keys of a stored recipe that apply to later files. `sql` must never be among them."""
+"""The `data` keys of a model's recipe that also apply to files for prediction and evaluation.
+
+`sql` must never be among them, because a model file may come from anyone.
+"""
 
 
 def load(path: str | Path, *, version: int | None = None) -> TrainedModel:
@@ -142,7 +145,10 @@ def _read_version(run: Path, number: int | None) -> TrainedModel:
 
 
 def _suggest_export(location: Path) -> None:
-    """Raise `ModelError` if ``location``, which has no model file, has checkpoints or is one."""
+    """Raise a `ModelError` that suggests `runs export` if ``location`` belongs to a checkpointed run.
+
+    The caller has found no model file there.
+    """
     from paramserver.checkpoint import has_checkpoints, run_location  # slow to import
 
     with contextlib.suppress(NotReady):

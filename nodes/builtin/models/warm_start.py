@@ -247,7 +247,7 @@ def _moved_fields(model: Model, base: Schema | None, schema: Schema) -> list[str
 
 
 def _class_indices(base: Schema | None, schema: Schema) -> dict[str, int]:
-    """Return the index of each class of the file's model by name, or nothing to match by position.
+    """Map the pretrained model's class names to indices. An empty result means matching by position.
 
     Classes are matched by position if the file was written by another program, or if only one side has
     names for them.

@@ -23,14 +23,16 @@ LARGE_BATCH = 1024
 MAX_EPOCHS = 30
 MIN_EPOCHS = 2
 MIN_STEPS = 400
+"""The number of steps that a tiny dataset should reach by training for more epochs."""
 MAX_TINY_EPOCHS = 200
-"""A dataset of a few minibatches gets more epochs, to take this many steps."""
+"""The most epochs that a tiny dataset gets in order to reach `MIN_STEPS`."""
 MAX_EXAMPLES = 10_000_000
 """Large data gets fewer epochs, so that it trains on about this many examples."""
 PATIENCE = 10
 WIDE_FEATURES = 1000
+"""The fewest features of wide data, such as text, which gets one hidden layer with dropout."""
 WIDE_ROWS_PER_FEATURE = 50
-"""Data with more features and fewer rows, such as text, gets one hidden layer, with dropout."""
+"""The most training rows per feature with which data still counts as wide."""
 WIDE_DROPOUT = 0.2
 WIDE_EPOCHS = 15
 MAX_FIRST_LAYER = 1 << 23
@@ -38,11 +40,12 @@ MAX_FIRST_LAYER = 1 << 23
 MIN_UNITS = 16
 MAX_UNITS = 512
 L1_PRIOR = 2.5
-MAX_L1 = 0.004
-"""The L1 penalty relative to the summed loss, and the upper limit of the resulting ``train.l1``.
+"""The L1 penalty relative to the summed loss.
 
 Training minimizes the mean loss, so ``train.l1`` shrinks as the number of rows grows.
 """
+MAX_L1 = 0.004
+"""The upper limit of the default ``train.l1``."""
 RATE_SCALE = 0.025
 MAX_RATE = 0.01
 FINAL_RATE = 0.02

@@ -65,7 +65,9 @@ def infer_follow_recipe(
 
 
 def column_keys(recipe: Recipe, *, chooses_model: bool) -> dict[str, Any]:
-    """Return `data.pipeline` and `data.class_names` where those of an ordinary run would not last.
+    """Return a follow run's defaults for `data.pipeline` and `data.class_names`.
+
+    A key is included only if the usual default, fitted to the first file, would not suit later files.
 
     Args:
         recipe: The settings so far, with the first file as `data.path`.
@@ -110,7 +112,7 @@ def _endless(train: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_first_fit(recipe: Recipe, dataset: Dataset) -> list[str]:
-    """Return warnings about what the first fit freezes for all later files, such as vocabularies."""
+    """Return warnings about settings that the first file fixes for good, such as vocabularies."""
     assert dataset.schema.tabular is not None
     pipeline = load_pipeline(dataset.schema.tabular)
     warnings = []

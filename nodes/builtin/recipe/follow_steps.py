@@ -24,16 +24,22 @@ from paramserver.base import Doubles
 Steps = list[dict[str, Any]]
 
 FEW_ROWS = 1000
-"""A first file with fewer rows says little about the ranges of numbers, or about which ids repeat."""
+"""The number of rows below which a follow run's first file counts as small.
+
+A small file says little about the ranges of numbers, or about which ids repeat.
+"""
 MAX_EVENT_DAYS = 32
 """Dates that span fewer days in the first file are taken for the times of its events.
 
 Other dates, such as birthdays, will have about the same range in later files.
 """
 MIN_EVENT_DAYS = 0.9
-"""Events that span less time lack some hours of the day, so nothing is fitted to their hours."""
+"""The days that the first file's events must span for a step to be fitted to their hours.
+
+A shorter span lacks some hours of the day.
+"""
 MAX_WORD_FRACTION = 0.05
-"""Words in less than this part of the rows, among labels such as 0 and 1, are taken for bad labels."""
+"""The share of rows below which words among binary labels, such as 0 and 1, count as bad labels."""
 _DISTANCES = [digit * 10.0**power for power in range(-3, 9) for digit in (1, 2, 3, 5)]
 """The distances of bucket boundaries from a typical value, for a number whose scale is unknown."""
 _BINARY_CLASSES = (("0", "1"), ("-1", "1"), ("false", "true"), ("False", "True"), ("FALSE", "TRUE"))
@@ -52,7 +58,7 @@ _UNIQUE = re.compile(
 def default_steps(
     file: str, sample: pa.Table, config: DataConfig, categorical: Collection[str], *, with_ids: bool
 ) -> Steps:
-    """Return steps for the columns of the first file in which later files will bring new values.
+    """Return preprocessing steps for the columns in which later files are likely to have new values.
 
     Args:
         file: The file's name, with its partition folders.

@@ -211,7 +211,10 @@ def load_recipe(
 
 
 def _with_same_weights(recipe: Recipe, resumed: Recipe) -> Recipe:
-    """Replace a run's directory in `model.weights` by its file, even if that run has been deleted."""
+    """Return ``recipe`` with the `model.weights` file of ``resumed``, if it names that file's directory.
+
+    Unlike `_with_model_file`, this works even if the directory has been deleted.
+    """
     weights = resumed.model.weights
     if weights is None or weights.parent != recipe.model.weights:
         return recipe
@@ -236,7 +239,7 @@ def _asks_to_follow(
 def _with_defaults(
     document: dict[str, Any], defaults: Mapping[str, dict[str, Any]]
 ) -> dict[str, Any]:
-    """Return a recipe document with the keys of some sections filled in, where it lacks them."""
+    """Return a copy of a recipe document in which missing keys are taken from ``defaults``."""
     merged = dict(document)
     for section, keys in defaults.items():
         if isinstance(own := document.get(section, {}), dict):  # or else validation reports it
@@ -245,7 +248,7 @@ def _with_defaults(
 
 
 def _inherited_keys(base: Pretrained, loaded: LoadedConfig[Recipe]) -> dict[str, Any]:
-    """Return the `data` keys that a recipe leaves to the model that it fine-tunes.
+    """Return the `data` keys that a recipe inherits from the model that it fine-tunes.
 
     Raises:
         ConfigurationError: That model was trained on a query, and the recipe has none. A model file

@@ -42,7 +42,10 @@ BEST_RECIPE_FILE = "best.toml"
 TABLE_FILE = "trials.csv"
 PLOT_FILE = "search.png"
 MAX_PARALLEL = 64
-"""Each running trial has a driver with several threads and sockets in this process."""
+"""The maximum number of trials that run at the same time.
+
+Each running trial has a driver with several threads and sockets in this process.
+"""
 
 
 class SearchSession:

@@ -26,7 +26,7 @@ WARMUP_FRACTION = 0.2
 A low learning rate looks bad early on, even if it wins in the end.
 """
 MAX_DRAWS = 10
-"""The draws that may repeat earlier points before the search falls back to random sampling."""
+"""The number of times that the sampler may repeat an earlier trial before random sampling is used."""
 
 
 class Study:

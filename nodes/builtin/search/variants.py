@@ -22,7 +22,7 @@ from paramserver.config import COMMAND_LINE, CosineDecay, EarlyStoppingSpec
 from paramserver.errors import ConfigurationError, UserError
 
 DEFAULT_VALIDATION = 0.2
-"""The share of the training rows that ranks the trials, if the recipe holds none out."""
+"""The share of the training rows to hold out for validation, if the recipe has no such split."""
 FEATURE_KEYS = (
     *("standardize", "rescale_pixels", "image_size", "augment", "columns", "drop", "pipeline"),
     "windows_per_epoch",

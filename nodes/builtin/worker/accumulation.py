@@ -73,4 +73,4 @@ class Accumulation(NamedTuple):
 
 
 ALONE = Accumulation()
-"""The accumulation of a gradient that is downloaded by itself."""
+"""The `Accumulation` of a gradient that is downloaded at once, without being added to another."""

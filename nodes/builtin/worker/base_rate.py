@@ -19,8 +19,9 @@ from nodes.builtin.models.model import TensorSpec
 from paramserver.base import Doubles, Floats
 
 SAMPLE_ROWS = 1 << 16
+"""The most rows in the sample from which the mean of each target is estimated."""
 SAMPLE_VALUES = 1 << 24
-"""The most rows, and the most values in them, from which the mean of each target is estimated."""
+"""The most feature and target values in the sample, which bounds its memory if rows are wide."""
 
 
 def set_base_rate(

@@ -177,7 +177,11 @@ class ModelCompute:
             return self._sum_passes(weights, epoch, start, stop, out, info)
 
     def _passes(self, examples: int) -> int:
-        """Return the number of passes for a microbatch, which gets larger when workers are lost."""
+        """Return the number of passes in which to compute a microbatch with this many ``examples``.
+
+        Microbatches grow when workers are lost. This method then enlarges the device's buffers or, if
+        the device has no room, chooses more passes.
+        """
         rows = -(-examples // self._gradient_chunks)
         if rows <= self._pass_rows or not self._splits_to_fit:
             return self._gradient_chunks

@@ -21,12 +21,19 @@ from nodes.builtin.data import Dataset
 from paramserver.base import Span
 
 MAX_CHUNK_ROWS = 8192
+"""The most examples in a chunk that is read ahead."""
 MAX_CHUNK_BYTES = 32 << 20
-"""The limits of a chunk. Two chunks exist at a time."""
+"""The maximum size of a chunk. Two chunks exist at a time."""
 MIN_READS_PER_CHUNK = 16
-"""With fewer reads from a chunk, passing the GIL between the threads costs more than they save."""
+"""The fewest minibatches that a chunk must hold for reading ahead to be used.
+
+With fewer, passing the GIL between the threads costs more time than the second thread saves.
+"""
 MIN_TIME_SHARE = 0.03
-"""Gathering must take this share of the time, or the gain is not worth the chunks' memory."""
+"""The share of a worker's time that loading examples must take before reading ahead starts.
+
+Below it, the gain is not worth the memory for the chunks.
+"""
 
 Arrays = tuple[npt.NDArray[Any], npt.NDArray[Any], npt.NDArray[Any]]
 """The features, labels and sample weights of some examples, as in `Dataset.minibatch`."""
@@ -42,7 +49,9 @@ class _Chunk(NamedTuple):
     gathered: Future[Any]
 
     def wait(self) -> bool:
-        """Wait for the thread, whose fetches of blocks have timeouts; return True if it succeeded.
+        """Wait until the background thread has loaded this chunk, and return True if it succeeded.
+
+        The wait is bounded, because each fetch of a block has a timeout.
 
         After a failure, the reader gathers the examples itself, and raises the error then.
         """
@@ -101,7 +110,7 @@ class ReadAhead:
         return (epoch, position) if position < self._examples else (epoch + 1, 0)
 
     def _gather(self, epoch: int, start: int, reused: _Chunk | None) -> _Chunk:
-        """Start to gather a chunk, into the arrays of ``reused`` if there is one."""
+        """Start to load a chunk in the background, recycling the arrays of ``reused`` if it is given."""
         if reused is not None:
             arrays = reused.arrays
         else:
@@ -113,7 +122,10 @@ class ReadAhead:
         return _Chunk(epoch, start, stop, arrays, gathered)
 
     def _copy(self, epoch: int, span: Span, out: Arrays) -> bool:
-        """Copy the examples that follow the last read; return False if their chunk has failed."""
+        """Copy the prefetched examples ``span`` to ``out``; return False if prefetching has failed.
+
+        ``span`` must start where the previous read ended.
+        """
         start = span.start
         while start < span.stop:
             chunk = self._current

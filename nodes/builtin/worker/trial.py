@@ -44,8 +44,9 @@ TRIAL_TIMEOUT = 180.0
 FAILURE_TTL = 24 * 3600.0
 """Seconds for which "auto" skips a device that failed, before it gives the device another trial."""
 MAX_ROWS = 1024
+"""The most examples in the minibatch with which a device is tested."""
 MAX_MULTIPLY_ADDS = 10**10
-"""The limits of a trial's minibatch, which keep the reference within seconds."""
+"""The most multiply-adds in a trial's forward pass, so that the reference takes only seconds."""
 TIMED_STEPS = 5
 TOLERANCE = 0.03
 """The largest relative error of a tensor's gradient.
@@ -54,7 +55,7 @@ Rounding alone gives about 1e-6. But where it moves a value across the kink of a
 maximum of a pooling window, a whole term of the gradient appears or vanishes.
 """
 NOISE = 1e-3
-"""A tensor's error is relative to at least this fraction of the whole gradient's norm.
+"""The smallest denominator of a tensor's relative error, as a fraction of the gradient's norm.
 
 Some gradients consist of nothing but rounding errors, such as that of a bias before a batch norm.
 """
@@ -151,7 +152,10 @@ def _cached_trial(
 
 
 def _trial_rows(recipe: Recipe, model: Model, dataset: Dataset) -> int:
-    """Return the number of examples in a trial: those of one pass in training, within the limits."""
+    """Return the size of the minibatch with which a device is tested.
+
+    It is the size of one pass in training, limited by `MAX_ROWS` and `MAX_MULTIPLY_ADDS`.
+    """
     train = recipe.train
     per_row = sum(layer.multiply_adds for layer in model.layers)
     rows = train.batch_size // ((train.microbatches or 1) * train.gradient_chunks)
@@ -239,9 +243,8 @@ def _kernel_checks(recipe: Recipe) -> list[str]:
 
     The codecs are left out, because `CodecRunner` checks each of them before its first use.
     """
-    # these two add up microbatches
     train = recipe.train
-    names = ["affine", "fill"]
+    names = ["affine", "fill"]  # these two add up microbatches
     if train.clip_value is not None or train.clip_norm is not None:
         names += "clip_value", "clip_norm"
     if recipe.mode != "gradient":

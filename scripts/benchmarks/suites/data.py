@@ -32,8 +32,9 @@ QUICK_CSV_BYTES = 20 * 10**6
 ARRAY_BYTES = 10**10
 QUICK_ARRAY_BYTES = 100 * 10**6
 RESIDENT_BYTES = 200 * 10**6
+"""The size of the baseline dataset, which is so small that a worker keeps all its blocks mapped."""
 QUICK_RESIDENT_BYTES = 50 * 10**6
-"""The baseline for speed: few enough blocks that a worker keeps all of them mapped."""
+"""The size of the baseline dataset with ``--quick``."""
 NUMERIC_COLUMNS = 20
 CSV_ROW_BYTES = 160
 PARQUET_FACTOR = 2.5

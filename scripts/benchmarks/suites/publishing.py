@@ -33,8 +33,9 @@ QUICK_SIZE = 1_000_000
 READERS = 4
 REPLICAS = 2
 VERSIONS = 4
+"""The number of versions that are published in a round."""
 VERSIONS_WHILE_FROZEN = 30
-"""The versions that are published in a round."""
+"""The number of versions that are published in a round of the case with a frozen reader."""
 LOCAL = Case("publish/four-readers", "ms", target=1.0)
 TCP = Case("publish/four-readers-tcp", "ms", target=1.0)
 FROZEN = Case("publish/frozen-reader", "ms", target=0.95)

@@ -48,8 +48,9 @@ REFUSAL_DURATION = 0.5
 LOSS_DURATION = TIMEOUT * (IDLE_TIMEOUT_FRACTION + 1 / HEARTBEATS_PER_TIMEOUT) + REFUSAL_DURATION
 """Seconds after which probes and heartbeats have replaced connections that lose their frames."""
 EXAMPLES = 1024
+"""The number of examples. It is a multiple of `BATCH`, so that every minibatch is full."""
 BATCH = 32
-"""Powers of 2, so that the mean of a minibatch's ones is exactly 1."""
+"""The batch size. It is a power of 2, so that the mean of a minibatch's ones is exactly 1."""
 WORKERS = 2
 TABLE = 4096
 """Elements of the client's table."""

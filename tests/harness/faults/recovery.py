@@ -37,9 +37,11 @@ SIZE = 3 << 18
 REQUEST_INTERVAL = 0.005
 """Seconds between two pushes of a client."""
 WARM_UP = 0.5
+"""Seconds for which the clients push before their throughput is measured."""
 BEFORE = 1.0
+"""Seconds over which the throughput is measured before a fault."""
 AFTER = 1.0
-"""Seconds of warm-up, and the throughput measurement windows before and after a fault."""
+"""Seconds over which the throughput is measured after a fault."""
 RECOVERY_TIMEOUT = 30.0
 """Seconds to wait for a recovery; recorded as the recovery time, which exceeds every limit."""
 PLACEMENT_TIMEOUT = 10.0
@@ -48,8 +50,9 @@ PLACEMENT_TIMEOUT = 10.0
 MAX_MEDIAN = 0.4
 """Limit on the median recovery time after a kill, in seconds."""
 MAX_KILLED = 1.0
+"""Limit on the recovery time after killing a primary that is not the leader, in seconds."""
 MAX_KILLED_LEADER = 2.0
-"""Limits on the recovery time after killing a primary or the leader, in seconds."""
+"""Limit on the recovery time after killing the leader, in seconds."""
 MAX_FROZEN = 3.0
 """Limit on the recovery time after freezing a primary that is not the leader, in seconds."""
 FROZEN_LEADER_MARGIN = 1.0

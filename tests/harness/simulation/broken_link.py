@@ -23,8 +23,9 @@ from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
 TIMEOUT = 10.0
+"""The default of ``cluster.timeout``."""
 RECOVERY_TIMEOUT = 60.0
-"""The defaults of ``cluster.timeout`` and ``cluster.recovery_timeout``."""
+"""The default of ``cluster.recovery_timeout``."""
 HOSTS = "abc"
 SAMPLE_INTERVAL = 0.25
 MAX_STEP_SECONDS = 4.0

@@ -71,10 +71,13 @@ FAULTS = ("kill_all", "restart", "shutdown", "kill_some", "freeze", "replace", "
 CLEAN_FAULTS = {"kill_all", "restart", "shutdown", "full_disk"}
 """The faults that never delay a push to only some slices."""
 REFUSALS = (1, 2, 60, 60)
+"""The numbers of refused pushes, from which the fault "refuse" draws one."""
 SLOW_PUSH_INTERVAL = 0.6
+"""Virtual seconds between the pushes that follow the refused ones."""
 CHECKPOINT_TIMEOUT = 25.0
-"""The fault "refuse" has this many pushes refused. A checkpoint must then end within the timeout, in
-virtual seconds, which is too short for the slow pushes that follow to make up for the refused ones.
+"""Virtual seconds within which a checkpoint must end after pushes were refused.
+
+The time is too short for the slow pushes that follow to make up for the refused ones.
 """
 HUGE_SCALE = 2.0**60
 

@@ -22,8 +22,9 @@ from paramserver.training.task import FULL_BATCH, MicrobatchInfo, RowGradient, R
 BATCH_SIZE = 8
 ROWS = 50
 NAN_GRADIENT = 100
+"""The offset that is added to a file's number to make its gradient not finite."""
 NAN_SCORE = 200
-"""Added to the number of a file whose gradient, or whose loss, is not finite."""
+"""The offset that is added to a file's number to make its loss not finite."""
 
 
 def _ids(file: int, start: int, stop: int) -> Ids:

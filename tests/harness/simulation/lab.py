@@ -23,9 +23,11 @@ from tests.harness.simulation.training import RunOutcome, SimulatedRun
 
 MBIT = 1e6 / 8
 ETHERNET = (0.0, 50 * MBIT)
+"""The one-way delay in seconds, and the bytes per second, of a wired link."""
 WIFI = (0.003, 40 * MBIT)
+"""The one-way delay in seconds, and the bytes per second, of a wireless link."""
 REMOTE = (0.025, 1000 * MBIT)
-"""One-way delay in seconds, and bytes per second."""
+"""The one-way delay in seconds, and the bytes per second, of a link to a distant host."""
 TABLE = TableSpec(
     size=64 * 128,
     optimizer=Optimizer(name="sgd", learning_rate=1.0),

@@ -26,8 +26,9 @@ START_TIME = 1000.0
 MAX_CALLBACKS = 3_000_000
 """Number of callbacks after which a simulation counts as livelocked."""
 MIN_WORK = 0.0002
+"""The shortest time that a call in an executor takes, in seconds."""
 MAX_WORK = 0.004
-"""Seconds that a call in an executor takes."""
+"""The longest time that a call in an executor takes, in seconds."""
 
 _process: ContextVar[Process | None] = ContextVar("process", default=None)
 

@@ -49,8 +49,9 @@ SETTLE = 8.0
 SIZE = 3 * MIN_SLICE_BYTES // ITEMSIZE
 MACHINES = 6
 NEW_VALUE = -1000.0
+"""The value of each weight in the new client's table. Pushes count up from 0, and never give it."""
 OTHER_VALUE = -7.0
-"""The weights of the new client's table, and of the other cluster's. Pushes count up from 0."""
+"""The value of each weight in the other cluster's table."""
 
 
 @dataclass(frozen=True, slots=True)

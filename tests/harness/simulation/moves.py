@@ -35,8 +35,9 @@ HOT_IDS = np.arange(-32, 0)
 """The rows of a sparse table that every push updates. Each also adds one row."""
 PUSHERS = 2
 PUSH_INTERVAL = 0.2
+"""Maximum seconds between one client's pushes to a dense table."""
 SPARSE_PUSH_INTERVAL = 0.5
-"""Maximum seconds between the pushes of one client."""
+"""Maximum seconds between one client's pushes to a sparse table."""
 MAX_WINDOWS = 12
 """The number of clients that a shard remembers. Most pushes come from a new client."""
 CLIENT_TIMEOUT = 30.0

@@ -17,8 +17,9 @@ from tests.harness.simulation.loop import Process, SimulatedLoop
 from tests.harness.simulation.trace import Trace
 
 MIN_LATENCY = 0.00005
+"""Minimum latency of a message in seconds."""
 MAX_LATENCY = 0.002
-"""Range of normal message latencies in seconds."""
+"""Maximum latency of a message that is not delayed, in seconds."""
 MAX_SLOW_LATENCY = 0.15
 """Maximum latency of a delayed message in seconds."""
 REFUSAL_DELAY = 0.001

@@ -22,18 +22,21 @@ RECOVERY_TIMEOUT = 30.0
 STARTUP_TIME = 1.5
 """Seconds allowed for cluster startup and shutdown."""
 MESSAGES = 8
+"""The sequential messages in a step with one replica."""
 SOLVER_MESSAGES = 10
-"""Sequential messages per step with one replica, and the extra ones that a solver needs."""
+"""The sequential messages that a solver's step needs beyond `MESSAGES`."""
 BACKUP_MESSAGES = 4
+"""The sequential messages that each backup adds to a step."""
 SOLVER_BACKUP_MESSAGES = 8
-"""Extra sequential messages per step for each backup, and the extra ones that a solver needs."""
+"""The sequential messages that each backup adds to a solver's step, beyond `BACKUP_MESSAGES`."""
 SLOW_MARGIN = 3
 """Standard deviations by which the number of slow messages may exceed its mean."""
 WEIGHTED_KINDS = (*KINDS, "crash", "crash", "slow device", "partition")
 """The fault kinds to sample from; those that find the most bugs are repeated."""
 CORRELATION = 0.4
+"""The probability that a fault closely follows the previous one."""
 MAX_CORRELATED_GAP = 0.05
-"""Probability that a fault closely follows another, and the largest gap as a fraction of the run."""
+"""The largest gap between two correlated faults, as a fraction of the run."""
 CATCH_UP_TIME = 8.0
 """Seconds from a member's restart until every slice is fully replicated again."""
 RUN_VARIANTS = 4

@@ -15,9 +15,9 @@ from tests.harness.gate import gate
 
 EPOCHS = 3
 EXAMPLES = 316
+"""The number of examples, which gives ten steps per epoch, the last one short."""
 BATCH_SIZE = 32
 MICROBATCHES = 2
-"""Ten steps per epoch, the last one short."""
 OPTIMIZER = optax.chain(
     optax.clip_by_global_norm(0.5), optax.adamw(optax.cosine_decay_schedule(0.02, 30))
 )

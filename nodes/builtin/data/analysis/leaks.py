@@ -14,7 +14,7 @@ from paramserver.base import Doubles
 
 MIN_ROWS = 30
 MIN_DEPENDENCE = 0.98
-"""The share of the label's variation that a single column must explain."""
+"""The share of the label's variation that a single column must explain to count as a leak."""
 MIN_FORMULA_R2 = 0.9999
 """The R² from which a formula counts as a leak.
 

@@ -23,9 +23,11 @@ from nodes.errors import DataError
 from paramserver.base import Floats, echo, join_first
 
 TRAIN = ""
+"""The id of the training split. A split's id is the suffix of its arrays' names, here x and y."""
 TEST = "_test"
+"""The id of the test split, whose arrays are x_test and y_test."""
 VALIDATION = "_validation"
-"""The split ids: the suffixes of the canonical array names x, x_test and x_validation."""
+"""The id of the validation split, whose arrays are x_validation and y_validation."""
 
 SPLIT_NAMES = {"train": TRAIN, "test": TEST}
 """The split id for each name used in array and directory names."""
@@ -134,7 +136,11 @@ def load_npz(config: DataConfig, base: Pretrained | None = None) -> Dataset:
 
 
 def _output_names(config: DataConfig, base: Pretrained | None) -> tuple[str, ...]:
-    """Return the names of the label columns: those of ``base`` if it has as many, or the file's."""
+    """Return the names of the label columns.
+
+    They come from the pretrained model ``base`` if it has the same task and as many named outputs.
+    Otherwise they come from the data file.
+    """
     assert config.path is not None
     shape = array_shape(config.path, _array_names(config.path, [TRAIN], "xy")[1])
     if base and (base.schema.task, (len(base.schema.output_names),)) == (config.task, shape[1:]):

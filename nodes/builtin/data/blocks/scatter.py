@@ -20,7 +20,7 @@ from nodes.builtin.data.encoded import Encoded, Sparse, offsets
 from nodes.run import SCATTER_STREAM, shuffle
 
 PIECE_BYTES = 2 << 20
-"""The size of the pieces in which a run is written.
+"""The size of the pieces in which a shuffled chunk of rows (a `_Run`) is written.
 
 Allocating memory for a shuffled copy of the whole run would cost more than the copying itself.
 """
@@ -35,7 +35,7 @@ class RowBuffer:
         self._bytes = 0
 
     def add(self, rows: Block) -> Iterator[Block]:
-        """Add rows, and yield the parts that they complete."""
+        """Add rows to the buffer, and yield a block each time that the buffer is full."""
         while self._bytes + rows.nbytes >= self._size:
             count = _rows_to_reach(rows, self._size - self._bytes)
             self._parts.append(rows[:count])

@@ -27,7 +27,7 @@ BLOCK_SUFFIX = ".safetensors"
 MAX_OPEN_BLOCKS = 64
 """The number of blocks that stay mapped. Each takes a file descriptor."""
 MIN_MAPPED_BYTES = 1 << 20
-"""Smaller blocks are read into memory."""
+"""The size of the smallest block that is memory-mapped. Smaller blocks are read into memory."""
 
 Fetch = Callable[[str], bytes]
 """Returns the block or manifest with a given content hash, or raises an error.

@@ -25,8 +25,9 @@ from paramserver.errors import StorageFailed
 from paramserver.operating_system import files_being_written
 
 MAX_LISTING_SHARE = 0.2
+"""The largest share of the time to spend on listing a folder. Slow listings are made less often."""
 MAX_LISTING_PAUSE = 60.0
-"""Listing a large folder takes at most this share of the time, unless it must pause more seconds."""
+"""The longest interval between two listings, in seconds, that `MAX_LISTING_SHARE` may cause."""
 _LOG_NAMES = frozenset(LOG_FOLDERS.values())
 _UNFINISHED = re.compile(
     r"^\.|^\+tmp$|\.(tmp|temp|part|partial|filepart|crdownload|inprogress|_COPYING_)$|_\$folder\$$"

@@ -156,7 +156,10 @@ def find_split(directory: Path, split: SplitName, *, video: bool) -> LabeledFile
 
 
 def _inherited_format(config: DataConfig, base: Pretrained) -> ImageFormat | None:
-    """Return the format of the model to fine-tune, unless it has none or the user has changed it."""
+    """Return the image format of the pretrained model ``base``, for use with the new data.
+
+    The result is None if the model has no image format, or if the user has changed its settings.
+    """
     assert config.path is not None
     schema = base.schema
     if base.changed(config, "pipeline", "image_size", *SCALING_KEYS):

@@ -400,7 +400,7 @@ def _to_ids(features: Ragged, ids: Ints, *, field: bool) -> Ragged:
 
 
 def _count_unknown(cells: Ragged, known_ids: KnownIds) -> int:
-    """Count the rows that have ids, none of which the model knows.
+    """Count the non-empty rows in which every id is unknown to the model.
 
     Rows with only some unknown ids are not counted, because most texts have a new word or pair.
     """

@@ -54,7 +54,7 @@ from paramserver.base import Floats, did_you_mean, join_first
 ID_SAMPLE_ROWS = 1000
 """The number of rows from which a sparse model's default steps for a column of strings are chosen."""
 MAX_REPEATED_ROWS = 200_000
-"""The largest sum of whole sample weights up to which `_count_repeats` takes them as they are."""
+"""The largest sum of integer sample weights that `_count_repeats` uses as exact repeat counts."""
 
 FITTERS: dict[StepType, type[ColumnOperation]] = {
     step: operation

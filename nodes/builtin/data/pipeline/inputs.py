@@ -235,7 +235,7 @@ class Input(Section):
         return seconds
 
     def _check_zones(self, dates: pa.Array, seconds: Doubles, report: ValueCounts) -> Doubles:
-        """Count the ``dates`` in a time zone that training did not have, and return ``seconds``.
+        """Count in ``report`` the dates whose time zone is new, and return ``seconds`` unchanged.
 
         Their hour and weekday in UTC may stand for another local time than they did in training.
         """

@@ -24,7 +24,7 @@ TIME_NAME = re.compile(
     r"|(^|[\W_])(ts|dt|utc|when)([\W_]|$)|[\W_](at|on)([\W_][mun]?s)?$)|[a-z](At|On|Ts)$"
 )
 _COMPACT_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])(0[1-9]|[12]\d|3[01])(\d\d)+")
-"""Matches times such as 2024013112, which are as large as Unix times."""
+"""Matches dates without separators, such as 2024013112, which could be mistaken for Unix times."""
 
 
 def read_as_unix_time(name: str, array: pa.Array) -> Input:

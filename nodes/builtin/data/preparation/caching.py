@@ -108,7 +108,10 @@ def identify_files(paths: Iterable[Path]) -> str | None:
 
 
 def _identify_entries(directory: str) -> str | None:
-    """Return a hash that changes with any file directly in a directory; None if it is unreadable."""
+    """Return a hash that changes whenever a file in a directory does, ignoring subdirectories.
+
+    The result is None if the directory cannot be read.
+    """
     digest = xxhash.xxh3_128()
     try:
         for path in sorted(entry.path for entry in os.scandir(directory) if not entry.is_dir()):

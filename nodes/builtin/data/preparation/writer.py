@@ -255,7 +255,10 @@ class BlockWriter:
             self._weights[split] += self._sum_weights(block)
 
     def _sum_weights(self, block: Block) -> list[Doubles]:
-        """Return a list with the block's part of `SplitInfo.weights`, or an empty list."""
+        """Sum a block's sample weights by class, or in total if the data has no classes.
+
+        The result is a list of one array, or an empty list if the block has no sample weights.
+        """
         if block.x.weights is None:
             return []
         classes = block.y if self._classes else np.zeros(len(block), np.intp)

@@ -105,7 +105,10 @@ class Mirror:
     def _spark_logs(
         self, prefix: ObjectUrl, listed: Sequence[ObjectInfo], folders: set[str]
     ) -> Iterator[ObjectInfo]:
-        """Yield the logs that say which files in ``folders`` count, and refuse other kinds of table."""
+        """Yield the files of the Spark logs that list the committed data files of ``folders``.
+
+        A folder in any other table format raises `DataError`.
+        """
         for root, kind in find_remote_tables(self._bucket, prefix, (item.key for item in listed)):
             if (ObjectUrl(root).key or ".") in folders:
                 if kind != "Spark":
@@ -161,7 +164,10 @@ class Mirror:
 def find_remote_tables(
     bucket: Bucket, prefix: ObjectUrl, keys: Iterable[str]
 ) -> Iterator[tuple[Path, str]]:
-    """Yield the tables that contain ``prefix``, or whose logs are among ``keys``; see `find_tables`."""
+    """Yield the root and the format of each table, such as a Delta table, that overlaps ``prefix``.
+
+    Such a table contains ``prefix``, or has its log among the objects ``keys``; see `find_tables`.
+    """
 
     def has_files(folder: Path, pattern: str) -> bool:
         key = ObjectUrl(folder).key

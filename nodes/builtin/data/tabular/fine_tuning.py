@@ -237,7 +237,7 @@ def _additions(
     *,
     sparse: bool,
 ) -> list[ColumnOperation]:
-    """Return the operations that replace ``old``, and that also encode what is new in ``value``."""
+    """Return the operations that replace ``old``, with the new categories or tokens of ``value``."""
     if not isinstance(old, OneHot | TfIdf | SelectSparse):
         return [old]
     step = first_step(old.column, [one for one in config.pipeline if one.type == old.type])

@@ -28,7 +28,7 @@ from nodes.errors import DataError, EmptySplit
 from paramserver.base import Doubles, echo, pluralize, suppress_echo
 
 MAX_KEYS = 1 << 20
-"""The number of keys that are held in memory to place the cuts, or to compare two files."""
+"""The most times or group hashes that are kept in memory to split rows or to compare two files."""
 
 
 @dataclass(frozen=True)

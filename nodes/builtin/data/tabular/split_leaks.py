@@ -25,10 +25,14 @@ MAX_COLUMNS = 32
 """The most columns that are examined, which bounds the time. Those with telling names come first."""
 PERIODS = 10
 MIN_DRIFT = 0.25
-"""The share of the label's variation that `PERIODS` consecutive periods of time must explain."""
+"""The share of the label's variation that time must explain to cause a warning.
+
+For this measurement, the rows are grouped into `PERIODS` consecutive periods.
+"""
 MIN_ID_SHARE = 0.7
+"""The share of the label's variation that a column named like an ID must explain for a warning."""
 MIN_OTHER_SHARE = 0.98
-"""The share that the groups of a column must explain, if its name is that of an ID, and otherwise."""
+"""The share of the label's variation that the groups of any other column must explain for a warning."""
 
 _GROUP_NAME = re.compile(r"(?i)patient|subject|participant|person|speaker|device|account|group")
 _TIME_NAME = re.compile(r"(?i)(^|[\W_])(date|time|timestamp|ts|day|week|month|year)$")
@@ -45,7 +49,7 @@ def _names_groups(name: str) -> bool:
 
 
 def splits_at_random(config: DataConfig) -> bool:
-    """Return True if a run's scores come from random rows of `data.path`."""
+    """Return True if the test or validation rows are drawn at random from `data.path`."""
     by_column = config.split_by_time is not None or config.split_by_group is not None
     return not by_column and config.test_path is None and bool(config.test or config.validation)
 
@@ -98,7 +102,10 @@ def _find_dependence(
     *,
     classes: bool,
 ) -> Iterator[tuple[str, float]]:
-    """Yield "time" or "group" with the share that it explains, if the label depends on it strongly."""
+    """Test whether the label depends strongly on the column ``name``, read as times or as groups.
+
+    Each finding is "time" or "group", with the share of the label's variance that the column explains.
+    """
     stored = sample[name].type
     is_id = _names_groups(name)
     is_date = is_moment(stored) or (name in formats and formats[name].input.kind == "date")
@@ -128,7 +135,10 @@ def _find_dependence(
 
 
 def _count_time(numbers: Doubles) -> bool:
-    """Return True if numbers are sorted, or as large as Unix times. A duration is usually neither."""
+    """Return True if ``numbers`` look like points in time rather than durations.
+
+    They do if they are sorted, or are as large as Unix times.
+    """
     steps = np.diff(numbers)
     return bool((steps >= 0).all() or (steps <= 0).all() or numbers.min() > 1e7)
 

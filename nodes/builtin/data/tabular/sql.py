@@ -199,7 +199,7 @@ class Query:
         return None
 
     def _repeats(self, connection: duckdb.DuckDBPyConnection) -> bool:
-        """Return True if the result may have fewer distinct rows of ``main`` than rows.
+        """Return True if a row of the input ``main`` may occur more than once in the query's result.
 
         The number of rows does not show that. For example, a join that finds no match for the first of
         three rows and two matches for the last returns the rows 1, 2 and 2.
@@ -219,7 +219,11 @@ class Query:
         return connection.sql(count).fetchall() == [(True,)]
 
     def _check_zones(self, data: ParsedRows) -> None:
-        """Fill in `date_zones` and `unusual`: `hour(time)` hides a change of zone from the pipeline."""
+        """Record the time zones of the query's date columns, and note new zones in `unusual`.
+
+        The pipeline cannot check this later, because an expression such as `hour(time)` drops the
+        zone.
+        """
         named = {name.lower() for node in self._nodes for name in node.get("column_names", ())}
         counts = ValueCounts(strict=False)
         for name, kind in zip(data.schema.names, data.schema.types, strict=True):
@@ -344,7 +348,7 @@ def _may_reorder(node: dict[str, Any]) -> bool:
 
 
 def _defined_names(nodes: list[dict[str, Any]]) -> set[str]:
-    """Return the lowercase names that a query gives to anything but the raw column of that name.
+    """Return the lowercase names of the columns that a query computes or renames.
 
     The syntax decides, not the values: `1 - flag AS flag` has the same values as the raw column.
     """

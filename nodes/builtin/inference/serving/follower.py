@@ -43,8 +43,9 @@ from paramserver_kernels.engine.interface import Engine
 T = TypeVar("T")
 
 FOLDER_POLL_INTERVAL = 0.1
+"""Seconds between two listings of the versions in a folder."""
 STORE_POLL_INTERVAL = 0.5
-"""Seconds between two listings of the versions. An object store charges for each listing."""
+"""Seconds between two listings of the versions in an object store, which charges for each listing."""
 ERROR_DELAY = 2.0
 """Seconds until the next poll after one that failed."""
 RETRY_DAMAGED = 60.0

@@ -17,8 +17,9 @@ from paramserver.shard import RowStore, lacks_row
 from paramserver_kernels.engine.interface import Engine
 
 MIN_SWEEP = 1 << 16
+"""The fewest slots that are examined for expired rows when a version is applied."""
 SWEEP_RATE = 8
-"""A version examines ``MIN_SWEEP`` slots for expired rows, plus ``SWEEP_RATE`` for each changed row."""
+"""The additional slots that are examined for each row that the version changes."""
 
 
 class LiveRows:

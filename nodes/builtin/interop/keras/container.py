@@ -26,8 +26,9 @@ from paramserver.operating_system import limit_memory_growth
 
 MAX_BYTES = 8 << 30
 MAX_EXPANSION = 20
+"""The factor by which a file's contents may be larger than the file. Keras does not compress."""
 SMALL_BYTES = 16 << 20
-"""Contents may be this many times larger than the file, plus a constant. Keras does not compress."""
+"""The bytes of content that any file may have in addition to what `MAX_EXPANSION` allows."""
 MAX_CONFIG_BYTES = 16 << 20
 MAX_OBJECTS = 100_000
 BUILT_IN_FILTERS = {1, 2, 3}

@@ -13,7 +13,7 @@ from nodes.errors import ModelError
 
 CONVERTERS = layers.CONVERTERS | spatial.CONVERTERS | recurrent.CONVERTERS
 _MASK_DEPENDENT = ("GlobalAveragePooling1D", "Softmax", "Rescaling", "Normalization", "Random")
-"""These layers use a mask, or pass it on only in some versions of Keras."""
+"""Name prefixes of the layers that use a mask, or that pass it on only in some Keras versions."""
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)
 """The exceptions that the converters raise when a configuration has the wrong structure."""
 

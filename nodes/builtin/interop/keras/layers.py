@@ -22,7 +22,10 @@ MERGES = {
 OLD_HARD_SIGMOID_SLOPE = 0.2
 """The slope of the hard sigmoid before Keras 3, which changed it to 1/6."""
 _UNFUSED = ("softmax", "sigmoid", "hard_sigmoid", "leaky_relu")
-"""The activations that become separate layers, as they have options or may move into the loss."""
+"""The activations that are imported as separate layers, instead of being fused into a layer.
+
+They either have options, or may later become part of the loss.
+"""
 
 
 def take(layer: KerasLayer, **shapes: Sequence[int] | None) -> dict[str, npt.NDArray[Any]]:

@@ -153,7 +153,7 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
 
 
 _WEIGHTED = ("use_bias", "output_dim", "center", "shared_axes", "variance")
-"""Every layer with weights has one of these options."""
+"""The options by which a Keras layer with weights is recognized: each has at least one of them."""
 
 
 def _brief(value: Any) -> str:

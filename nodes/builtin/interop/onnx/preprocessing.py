@@ -33,7 +33,7 @@ from nodes.builtin.interop.onnx.vocabulary import Vocabulary
 from nodes.errors import ModelError
 
 MAX_SPARSE_WIDTH = 1 << 20
-"""Sparse rows become a dense input with a column per index, up to this many."""
+"""The maximum width of the dense ONNX input that represents sparse rows, with a column per index."""
 _NUMERIC = (
     numbers.Impute | numbers.Log | numbers.Clip | numbers.Scale | numbers.Quantile
     | numbers.Bucketize | numbers.PiecewiseLinear

@@ -31,7 +31,10 @@ from paramserver.base import pluralize, suppress_echo
 from paramserver.config import expand_path, ids_of
 
 MAX_INFERRED_INTEGER = 1 << 40
-"""An id this close to its column's offset is an integer value. A hash is so close once in 8 million."""
+"""The distance from its column's offset within which an id is assumed to encode an integer.
+
+The hash of a string falls into this range only once in 8 million cases.
+"""
 
 
 class Vocabulary:
@@ -116,7 +119,7 @@ class Vocabulary:
         )
 
     def _find(self, ids: Ints) -> np.typing.NDArray[np.bool_]:
-        """Return a mask of the ``ids`` that have a row, and record them as explained."""
+        """Return a mask of the ``ids`` that have a row, and note that their original values are known."""
         positions = np.searchsorted(self._ids, ids)
         found = positions < len(self._ids)
         found[found] = self._ids[positions[found]] == ids[found]

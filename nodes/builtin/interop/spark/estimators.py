@@ -32,7 +32,7 @@ KEYWORDS = {
     "learningRate": "learning_rate",
     "seed": "seed",
 }
-"""The keyword argument of `paramserver.train` for each parameter that is one."""
+"""Maps the names of Spark parameters to the equivalent keyword arguments of `paramserver.train`."""
 
 
 def _param(name: str, doc: str, convert: Callable[[Any], Any] | None = None) -> Any:

@@ -31,9 +31,14 @@ SIZES = {"10M": 10**7, "100M": 10**8, "1B": 10**9}
 SMALL = "10M"
 """The size with ``--quick``, and in the cases ``memory``, where more would hide a leak."""
 FILES = 100
+"""The number of files to learn.
+
+The last chain of increments then has nearly its full length, which is the worst case for a restore.
+"""
 MEMORY_FILES = 1000
+"""The number of files in the cases ``memory``."""
 QUICK_FILES = 10
-"""After `FILES`, the last chain has nearly its full length, which is the worst for a restore."""
+"""The number of files with ``--quick``."""
 MAX_PAUSE = 0.5
 """Files arrive after a random pause of up to so many seconds, to be out of step with the polls."""
 INCREMENT_FACTOR = 2.0

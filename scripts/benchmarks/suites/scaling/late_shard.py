@@ -14,8 +14,9 @@ from scripts.benchmarks.suites.scaling.emulated import PERIODS, SHARDS, Cluster,
 from scripts.benchmarks.suites.steady_run import Period
 
 WEIGHTS = 24 << 20
+"""The number of float32 weights: 101 MB in 24 slices, which three shards can share evenly."""
 QUICK_WEIGHTS = 1 << 21
-"""Number of float32 weights: 101 MB in 24 slices, which three shards can share evenly."""
+"""The number of weights with ``--quick``."""
 PAUSE_BUDGET = 0.5
 SHARE = Case("late-shard/share", "% of replicas", 100.0, target=1.0)
 PAUSE = Case("late-shard/pause", "s", target=1.0)

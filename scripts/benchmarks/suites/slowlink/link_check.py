@@ -22,8 +22,9 @@ from scripts.benchmarks.suites.slowlink.settings import RATE, RTT
 PORT = 7100
 PINGS = 11
 WARMUP_SECONDS = 1.0
+"""The time for which data is sent before the measurement, to get past TCP's slow start."""
 WINDOW_SECONDS = 1.5
-"""The warm-up covers TCP's slow start."""
+"""The time over which the link's rate is measured."""
 
 
 @dataclass(frozen=True)

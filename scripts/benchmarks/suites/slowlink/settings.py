@@ -10,8 +10,9 @@ Keys = Mapping[str, Any]
 """Overrides of a recipe, by dotted key. Runs have one replica unless they say otherwise."""
 
 RATE = 100e6
+"""The bandwidth of the slow link, in bits per second in each direction."""
 RTT = 0.05
-"""The slow link: bits per second each way, and seconds per round trip."""
+"""The round-trip time of the slow link, in seconds."""
 SEEDS = 3
 RECIPES = {"mnist": "mnist", "charlm": "charlm-transformer"}
 
@@ -55,8 +56,9 @@ TRAFFIC: dict[str, dict[str, Keys]] = {
 INT8_TARGET = 3.5
 BEST_TARGET = 200.0
 ACCURACY_TOLERANCE = 0.5
+"""The percentage points of test accuracy that a setting may lose."""
 LOSS_TOLERANCE = 0.03
-"""What a setting may lose: points of test accuracy, and a fraction of the validation loss."""
+"""The fraction by which a setting may raise the validation loss."""
 
 # time-to-loss/*, all with charlm
 
@@ -114,8 +116,9 @@ STRAGGLER_WORKERS = 4
 STRAGGLER_SPEED = 0.1
 STRAGGLER_TARGET = 0.9
 STRAGGLER_STEP_SECONDS = 0.06
+"""The duration of a fast worker's step, which is about that of charlm on one core."""
 STRAGGLER_LOCAL_STEPS = 100
-"""About those of charlm on one core."""
+"""The local steps in a round, about as many as charlm takes."""
 KILLS: Keys = {**DILOCO["charlm"], **INT4}
 KILL_INTERVAL = 15.0
 KILL_TOLERANCE = 0.02

@@ -31,8 +31,12 @@ from scripts.benchmarks.suites.steady_run import Period
 
 CASE = Case("straggler", "steps/s", 1.0, target=STRAGGLER_TARGET)
 WARMUP_ROUNDS = 1
+"""The rounds before the measurement.
+
+A round is the time that a fast worker computes between two synchronizations of a weight.
+"""
 TIMED_ROUNDS = 4
-"""In units of the time that a fast worker computes between two synchronizations of a weight."""
+"""The rounds over which the speed is measured."""
 
 
 @dataclass(frozen=True)

@@ -29,14 +29,16 @@ SIZES = {"train": 1_000_000, "validation": 50_000, "test": 100_000}
 QUICK_DIVISOR = 50
 ROUNDS = 3
 BATCH = 6250
+"""The batch size. It divides the training rows, since a shorter last step's examples would weigh more."""
 QUICK_BATCH = 250
-"""They divide the training rows. The examples of a shorter last step would weigh more."""
+"""The batch size with ``--quick``, which also divides the training rows."""
 RATES = ((0.0, 0.1), (0.95, 0.03))
-INITIAL_ACCUMULATOR = 5.0
-"""AdaGrad's rate from each fraction of the steps on, and its accumulator for summed gradients.
+"""AdaGrad's schedule, as pairs of a fraction of the steps and the learning rate from there on.
 
-They were chosen on the validation split. The lower rate removes the noise that large steps leave.
+The rates were chosen on the validation split. The lower one removes the noise that large steps leave.
 """
+INITIAL_ACCUMULATOR = 5.0
+"""AdaGrad's initial accumulator for summed gradients, which was chosen on the validation split."""
 
 CLUSTERS = {
     "one-replica": {"cluster.shards": 1, "cluster.workers": 1, "train.row_slices": 1},

@@ -18,8 +18,9 @@ LEARNING_RATE = 0.05
 ROWS = 1_000_000
 QUICK_ROWS = 20_000
 BATCHES = 64
+"""The number of batches in a round. Together their rows do not fit into a core's cache."""
 QUICK_BATCHES = 4
-"""The batches of a round. Together their rows do not fit into a core's cache."""
+"""The number of batches in a round with ``--quick``."""
 FILL_BATCH = 1 << 16
 SCATTER = np.uint64(0x9E3779B97F4A7C15)
 """An odd multiplier, which spreads row numbers over all 64-bit ids without a collision."""

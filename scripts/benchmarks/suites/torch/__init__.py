@@ -34,8 +34,9 @@ TORCHRUN = "torchrun"
 TORCHFT = "torchft"
 PYTHON = "python script.py"
 SPEED_TARGET = 0.97
+"""The target for the throughput, as a fraction of DDP's."""
 MEMORY_TARGET = 1 / 1.3
-"""The targets against DDP, for the throughput and for the memory of all processes."""
+"""The target for memory: all processes together may use 1.3 times as much as with DDP."""
 FINE_TUNING_TARGET = 0.95
 """The target for the throughput of distilgpt2, whose steps exchange 150 times the CNN's bytes."""
 

@@ -31,8 +31,9 @@ RECOVERY_TIMEOUT = 60.0
 FAIL_POINT_TIMEOUT = 1.0
 """Seconds to wait for a shard to reach a fail point."""
 POLL_INTERVAL = 0.1
+"""Seconds between two readings of the clock."""
 STALL_THRESHOLD = 1.0
-"""Seconds between clock readings, and the gap that counts as a stall of this process."""
+"""The gap between two clock readings, in seconds, that counts as a stall of this process."""
 
 
 class ShardCluster:

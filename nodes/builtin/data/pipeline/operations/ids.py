@@ -85,7 +85,11 @@ class MakeIds(ColumnOperation):
 
 
 def _round(cells: pa.Array, digits: int) -> pa.Array:
-    """Round the strings that are numbers, alike whether a file has stored 32 or 64 bits of them."""
+    """Round each numeric string to ``digits`` significant digits.
+
+    Numbers are first converted to float32, so that the result does not depend on whether a file stored
+    them with 32 or 64 bits.
+    """
     numbers = parse_numbers(cells).astype(np.float32)
     rounded = pa.array([f"{number:z.{digits}g}" for number in numbers.tolist()], pa.string())
     return pc.if_else(np.isnan(numbers), without_missing(cells), rounded)

@@ -18,7 +18,7 @@ from paramserver.base import Doubles
 MAX_SCORE = 10.0
 """The largest magnitude of a scaled value, so that one outlier cannot swamp a network."""
 MAX_UNPACKED = 256
-"""The most indices of sparse rows that become columns of their own."""
+"""The maximum number of a sparse column's indices that are extracted as separate columns."""
 
 Index = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
 

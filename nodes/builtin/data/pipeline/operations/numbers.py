@@ -54,7 +54,7 @@ def is_constant(values: Doubles) -> bool:
 
 
 def _median(values: Doubles) -> float:
-    """Return `numpy.median` without its overhead, which thousands of short columns add up."""
+    """Return the median, without the overhead that makes `numpy.median` slow on many short columns."""
     middle = [(len(values) - 1) // 2, len(values) // 2]
     low, high = np.partition(values, middle)[middle].tolist()
     return float(low + high) / 2

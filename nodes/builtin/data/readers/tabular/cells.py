@@ -38,7 +38,7 @@ TICKS: dict[TimeUnit, float] = {
     "microseconds": 1e6,
     "nanoseconds": 1e9,
 }
-"""The number of each unit in a second."""
+"""The length of one second in each time unit."""
 ANY_ZONE = "any"
 """The time zone of an `INSTANT`. Parquet files and queries do not keep the original one."""
 

@@ -161,7 +161,7 @@ class _Partition:
         self.names = (*keys, *part.names)
 
     def __getattr__(self, name: str) -> object:
-        """Return what only some readers have, such as `decimal_comma`."""
+        """Forward other attributes, such as `decimal_comma`, to the wrapped reader."""
         return getattr(self._part, name)
 
     def scan(
@@ -179,7 +179,7 @@ class _Partition:
 
 
 def _version(file: Path) -> tuple[int, ...]:
-    """Return a file's size, followed by whatever else changes when it is written or replaced."""
+    """Return a file's size and timestamps, to detect changes. The result is empty if `stat` fails."""
     try:
         status = file.stat()
     except OSError:  # its reader says why

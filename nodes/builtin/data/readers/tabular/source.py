@@ -126,7 +126,7 @@ class TabularData:
         return getattr(self._origin, "keeps_rows", True)
 
     def add_empty_columns(self, names: Sequence[str]) -> None:
-        """Add columns that no part has, and that `parse` fills with missing values."""
+        """Add columns that the data lacks. `parse` fills them with missing values."""
         self.names = (*self.names, *names)
 
     def first_values(self, name: str) -> pa.Array | None:
@@ -180,7 +180,7 @@ class TabularData:
 
     @property
     def _raw(self) -> TabularData:
-        """The data that a query reads, or else this data."""
+        """The input of the SQL query if this data is a query's result, and otherwise this data itself."""
         return getattr(self._origin, "main", self)
 
     @property

@@ -72,7 +72,10 @@ def _decoded(frame: pa.Table) -> pa.Table:
 def _encoded(
     name: str, column: pa.Array | pa.ChunkedArray, categorical: set[str]
 ) -> pa.Array | pa.ChunkedArray:
-    """Make a column or its fields dictionaries again if they are ``categorical``, to declare that."""
+    """Dictionary-encode a column, or its nested fields, if ``categorical`` names them.
+
+    The encoding tells later readers that the values are categories.
+    """
     if pa.types.is_struct(column.type) and any(one.startswith(f"{name}.") for one in categorical):
         objects = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
         names = objects.type.names
