@@ -96,10 +96,10 @@ class OptimizerRunner:
         The batch consists of `count` updates that have `total` elements in all. NumPy is used if there
         is no kernel, or if the batch is small and NumPy gives the same results as the kernel.
         """
-        return self._kernel is None or (
-            total < REFERENCE_THRESHOLDS[self._states] * (1 + count)
-            and self.reference_matches_kernel
-        )
+        if self._kernel is None:
+            return True
+        is_small = total < REFERENCE_THRESHOLDS[self._states] * (1 + count)
+        return is_small and self.reference_matches_kernel
 
     def apply(self, updates: Sequence[Update]) -> bool:
         """Apply updates atomically (all or none) and block until they are done.
@@ -135,7 +135,8 @@ class OptimizerRunner:
                 and update.rate <= MAX_SAFE_FACTOR
                 and -MAX_SAFE_FACTOR <= update.scale <= MAX_SAFE_FACTOR
             )
-            check_due = check_due or update.step % BOUND_CHECK_INTERVAL == 0 or update.step == 1
+            if update.step == 1 or update.step % BOUND_CHECK_INTERVAL == 0:
+                check_due = True
         backup = _copy_state(updates) if self._states and not safe else []
         kernel = None if self.uses_reference(total, len(updates)) else self._kernel
         if kernel is None:
@@ -208,7 +209,8 @@ class OptimizerRunner:
             for a, b in zip(by_kernel, by_reference, strict=True):
                 # NaN payloads may differ.
                 same = (a.view(np.uint32) == b.view(np.uint32)) | (np.isnan(a) & np.isnan(b))
-                equal = equal and bool(same.all())
+                if not same.all():
+                    equal = False
         return equal
 
 

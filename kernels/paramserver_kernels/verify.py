@@ -114,7 +114,8 @@ class _Case:
         """Upload `values` to a new device array. If `values` is a shape, the array is random."""
         if isinstance(values, tuple):
             values = self._rng.standard_normal(values, np.float32) / 2
-        self._arrays.append(array := self.engine.empty(values.shape, values.dtype.type))
+        array = self.engine.empty(values.shape, values.dtype.type)
+        self._arrays.append(array)
         self.engine.upload(array, values)
         self.engine.wait()
         return array

@@ -329,7 +329,8 @@ class DeviceContext:
         """Enqueue a copy from `host` to byte `offset` of a buffer."""
         self.check_not_recording()
         with self.translate_errors("copy to the device"):
-            if (transfers := self._transfers_for(host)) is not None:
+            transfers = self._transfers_for(host)
+            if transfers is not None:
                 transfers.upload(buffer, offset, host)
                 return
             # Keep the event: pyopencl blocks on the copy when its event is garbage collected.
@@ -341,7 +342,8 @@ class DeviceContext:
         """Enqueue a copy from byte `offset` of a buffer to `host`."""
         self.check_not_recording()
         with self.translate_errors("copy from the device"):
-            if (transfers := self._transfers_for(host)) is not None:
+            transfers = self._transfers_for(host)
+            if transfers is not None:
                 transfers.download(buffer, offset, host)
                 return
             queue = self.queue_for(self.should_run_inline(COPY_NS_PER_BYTE * host.nbytes))

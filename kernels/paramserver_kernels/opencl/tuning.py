@@ -190,7 +190,8 @@ def _search_class(
             times[config].append(_time_per_call(device, replay, count))
             if time.monotonic() > deadline:
                 return None
-    if (best := min(times, key=lambda config: min(times[config]))) is not None:
+    best = min(times, key=lambda config: min(times[config]))
+    if best is not None:
         # The winner may have benefited from noise, so time it against the cost model again.
         times = {config: [] for config in replays if config in (best, None)}
         for _ in range(2 * ROUNDS + 1):

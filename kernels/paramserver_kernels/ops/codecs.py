@@ -234,7 +234,8 @@ def _pieces(length: int, block: int) -> Iterator[tuple[slice, slice]]:
         Each piece's range of blocks and its range of values.
     """
     step = PIECE // block
-    for first in range(0, blocks := -(-length // block), step):
+    blocks = -(-length // block)
+    for first in range(0, blocks, step):
         stop = min(first + step, blocks)
         yield slice(first, stop), slice(first * block, min(stop * block, length))
 

@@ -49,11 +49,13 @@ class TrainResult(Result):
 
     def __repr__(self) -> str:
         accuracy = f", accuracy {self.accuracy:.4f}" if self.accuracy is not None else ""
-        if (r2 := self.metrics.get("r2")) is not None:
+        r2 = self.metrics.get("r2")
+        if r2 is not None:
             accuracy += f", R2 {r2:.4f}"
         if "hamming_loss" in self.metrics:
             accuracy += f", micro F1 {self.metrics['micro']['f1']:.4f}"
-        if "accuracy" in (baseline := self.metrics.get("baseline", {})):
+        baseline = self.metrics.get("baseline", {})
+        if "accuracy" in baseline:
             accuracy += f" (baseline {baseline['accuracy']:.4f})"
         epochs = pluralize(self.epochs, "epoch")
         return f"<TrainResult {self.run}: {self.status} after {epochs}{accuracy}, {self.output}>"

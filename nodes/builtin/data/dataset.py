@@ -85,15 +85,17 @@ class Dataset:
         test = len(self.test)
         if self.manifest.windows is not None:
             sizes = (("validation", validation), ("test", test))
+            held_out = "".join(f", {size:,} for {split}" for split, size in sizes if size)
             return (
                 f"<Dataset {self.name}: {train + self.features:,} training characters, "
                 f"vocabulary size {self.outputs:,}, {pluralize(self.examples, 'window')} of "
-                f"{self.features} per epoch{''.join(f', {n:,} for {s}' for s, n in sizes if n)}>"
+                f"{self.features} per epoch{held_out}>"
             )
         nouns = ("target",) if self.task == "regression" else ("class", "classes")
         middle = f", {validation:,} validation" if validation else ""
         inputs = pluralize(self.features, "feature")
-        if (ids := self.schema.ids) is not None:
+        ids = self.schema.ids
+        if ids is not None:
             inputs = pluralize(ids.fields, "id field") if ids.fields else "sparse features"
             if self.features > 0:
                 inputs += f" and {pluralize(self.features, 'dense feature')}"
@@ -202,8 +204,10 @@ class Dataset:
         order = self._order(seed, epoch)
         rows = order.rows(start, stop)
         blocks = self.train.blocks
-        if len(blocks) > 1 and (ahead := order.take_blocks_ahead()):
-            self.store.prefetch(blocks[number] for number in ahead)
+        if len(blocks) > 1:
+            ahead = order.take_blocks_ahead()
+            if ahead:
+                self.store.prefetch(blocks[number] for number in ahead)
         ids = self.train.gather(rows, x, y, w)
         if self.augment is not None:
             self.augment(x, seed, epoch, rows)
@@ -229,9 +233,8 @@ class Dataset:
         order = self._orders.get((seed, epoch))
         if order is None:
             sizes = [block.rows for block in self.train.blocks]
-            order = self._orders[seed, epoch] = EpochOrder(
-                seed, epoch, sizes, self.manifest.windows
-            )
+            order = EpochOrder(seed, epoch, sizes, self.manifest.windows)
+            self._orders[seed, epoch] = order
             if len(self._orders) > MAX_CACHED_EPOCH_ORDERS:
                 self._orders.popitem(last=False)
         return order

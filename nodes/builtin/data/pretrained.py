@@ -57,7 +57,8 @@ class Pretrained:
         if schema.tabular is None and schema.image is None:
             keys["rescale_pixels"] = schema.transform.scale != 1
             keys["standardize"] = keys["standardize"] or schema.transform.mean is not None
-        if (known := schema.tabular) is not None:
+        known = schema.tabular
+        if known is not None:
             keys["label"] = [name if known.named else int(name) for name in known.labels]
             if known.named:  # the new data may have its columns in another order
                 keys |= {key: _by_name(keys[key], known.names) for key in COLUMN_KEYS}

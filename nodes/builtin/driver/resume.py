@@ -93,7 +93,8 @@ def save_recipe_model(checkpoint: Checkpoint, path: Path, weights: Floats) -> No
     from nodes.builtin.solvers.distributed.state import SolverState  # only solvers need it
 
     stored_recipe(checkpoint)  # explains a checkpoint without a recipe
-    if (state := SolverState.read(checkpoint)) is not None:
+    state = SolverState.read(checkpoint)
+    if state is not None:
         weights = state.best_weights(weights)
     write_checkpoint_model(checkpoint, path, weights)
 
@@ -158,7 +159,8 @@ def recipe_of(checkpoint: Checkpoint, sets: Sequence[str], flags: Mapping[str, o
         ConfigurationError: An immutable key was overridden; one line per key.
     """
     stored = stored_recipe(checkpoint).dump()
-    if (rate := checkpoint.run["learning_rate"]) is not None:  # from `paramserver runs set`
+    rate = checkpoint.run["learning_rate"]
+    if rate is not None:  # from `paramserver runs set`
         stored["train"] |= {"learning_rate": rate, "warmup": 0}
     stored["data"] = _with_moved_data(checkpoint, stored["data"])
     loaded = restore_settings(Recipe, checkpoint, stored, sets, flags, ENV_ALIASES)

@@ -154,7 +154,8 @@ def check_data(dataset: Dataset, batch_size: int) -> list[str]:
                 else f"{name}: no test row is of {len(few):,} classes ({named}; {most} at most): the "
                 "test says nothing about them"
             )
-        if len(unseen := np.flatnonzero((rows == 0) & (tested > 0))):
+        unseen = np.flatnonzero((rows == 0) & (tested > 0))
+        if len(unseen):
             named = join_first([dataset.schema.labels[code] for code in unseen], MAX_LISTED_NAMES)
             lines.append(f"{name}: only held-out rows are of class {named}: it cannot be learned")
     if batch_size > dataset.examples:

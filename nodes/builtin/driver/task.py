@@ -125,37 +125,30 @@ class RecipeTask:
         batch_size = train.batch_size
         if solves:
             batch_size = _balanced_batch_size(examples, batch_size)
-            workers = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
-        min_examples = self.min_examples
-        if min_examples > 1:
-            workers = min(workers, max(batch_size // min_examples, 1))
-        microbatches = microbatches or train.microbatches or workers
-        if recipe.consistency != "bsp":
-            microbatches = 1
+        microbatches = self._choose_microbatches(workers, batch_size, microbatches)
         self._check_microbatches(microbatches)
-        updates = train.updates_per_epoch(examples)
-        optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
-        if recipe.consistency == "bsp" and recipe.mode == "gradient":
-            # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
-            limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
-            optimizer = optimizer.model_copy(update=limits)
-        local = optimizer if recipe.mode in ("delta", "average", "diloco") else None
-        outer = APPLY_DELTA
+        optimizer = self._build_optimizer()
+        trains_locally = recipe.mode in ("delta", "average", "diloco")
+        shard_optimizer = APPLY_DELTA if trains_locally or solves else optimizer
         diloco = None
         min_slice_bytes = recipe.cluster.min_slice_bytes
         if recipe.mode == "diloco":
-            outer = recipe.diloco.build_optimizer()
+            shard_optimizer = recipe.diloco.build_optimizer()
             diloco = recipe.diloco.build_spec()
             min_slice_bytes = min_slice_bytes or MIN_SLICE_BYTES  # fragments consist of slices
-        combine: Combine = "mean" if recipe.mode == "average" else "update"
+        combine: Combine = "update"
+        if solves:
+            combine = "solver"
+        elif recipe.mode == "average":
+            combine = "mean"
         pull_every = train.pull_every or train.local_steps
         stopping = recipe.early_stopping  # restored weights are tested by the driver
         table = {
             "size": self.model.size,
-            "optimizer": optimizer if local is None and not solves else outer,
+            "optimizer": shard_optimizer,
             "consistency": recipe.consistency,
             "microbatches": microbatches,
-            "combine": "solver" if solves else combine,
+            "combine": combine,
             "state": self.model.state,
             "min_slice_bytes": min_slice_bytes,
             "compression": train.build_compression(),
@@ -168,10 +161,10 @@ class RecipeTask:
             table=parse_table_spec("model", table),
             staleness=recipe.staleness,
             batch_size=batch_size,
-            min_examples=min_examples,
+            min_examples=self.min_examples,
             elastic_microbatches=train.microbatches is None and self._may_change_microbatches,
             local_steps=train.local_steps if not solves else 1,
-            local_optimizer=local,
+            local_optimizer=optimizer if trains_locally else None,
             diloco=diloco,
             pull_every=pull_every if recipe.mode == "downpour" else None,
             epochs=train.epochs + self.pretraining.epochs,
@@ -188,6 +181,34 @@ class RecipeTask:
             recipe=recipe.dump(),
             follows=recipe.follow.enabled,
         )
+
+    def _choose_microbatches(self, workers: int, batch_size: int, requested: int | None) -> int:
+        """Return the number of microbatches in a step. By default, each worker gets one."""
+        train = self.recipe.train
+        if self.recipe.consistency != "bsp":
+            return 1
+        if requested:
+            return requested
+        if train.microbatches:
+            return train.microbatches
+        count = workers
+        if train.solver is not None:
+            count = min(SOLVER_MICROBATCHES_PER_WORKER * workers, MAX_MICROBATCHES, batch_size)
+        if self.min_examples > 1:
+            count = min(count, max(batch_size // self.min_examples, 1))
+        return count
+
+    def _build_optimizer(self) -> Optimizer:
+        """Return the recipe's optimizer, with a schedule that includes any pretraining."""
+        recipe = self.recipe
+        train = recipe.train
+        updates = train.updates_per_epoch(self.dataset.examples)
+        optimizer = self.pretraining.schedule(train.build_optimizer(), updates)
+        if recipe.consistency == "bsp" and recipe.mode == "gradient":
+            # Only the shards see a whole step. Otherwise a worker has a whole minibatch, and clips it.
+            limits = {"clip_value": train.clip_value, "clip_norm": train.clip_norm}
+            optimizer = optimizer.model_copy(update=limits)
+        return optimizer
 
     @property
     def min_examples(self) -> int:
@@ -214,11 +235,11 @@ class RecipeTask:
     def _may_change_microbatches(self) -> bool:
         """True if the number of microbatches affects only rounding and batch statistics."""
         recipe = self.recipe
-        return (recipe.consistency, recipe.mode, recipe.train.solver) == (
-            "bsp",
-            "gradient",
-            None,
-        ) and not any(stage.chains for stage in self.pretraining.stages)
+        if recipe.consistency != "bsp" or recipe.mode != "gradient":
+            return False
+        if recipe.train.solver is not None:
+            return False
+        return not any(stage.chains for stage in self.pretraining.stages)
 
     def _check_microbatches(self, microbatches: int) -> None:
         """Raise `ConfigurationError` if a step cannot be split into this many microbatches."""

@@ -174,7 +174,9 @@ def _with_weights(batches: Iterator[InputBatch], weights: Floats) -> Iterator[In
     """Yield the batches, each with its part of the sample weights of all rows."""
     done = 0
     for batch in batches:
-        yield batch._replace(weights=weights[done : (done := done + len(batch.x))])
+        start = done
+        done += len(batch.x)
+        yield batch._replace(weights=weights[start:done])
     if done != len(weights):
         raise DataError("sample_weight: no longer matches the rows, because some were left out")
 

@@ -192,7 +192,8 @@ def _convolution(scope: LayerScope, config: LayerConfig) -> VertexRef:
     if any(extra):
         pad = Pad(shape, ((0, 0), (0, extra[0]), (0, extra[1])))
         source = scope.add(pad, source, suffix="pad")
-    if (groups := config.groups or 1) > 1:
+    groups = config.groups or 1
+    if groups > 1:
         if shape[0] % groups or filters % groups:
             raise scope.error(
                 f"groups: {groups} does not divide the {shape[0]} channels and {filters} filters"

@@ -113,8 +113,8 @@ def plan_segments(model: Model, size: int) -> list[Segment]:
         if own and min(taken, left) >= size:
             edges.append(index)
             taken = 0
-        taken = taken + own
-        left = left - own
+        taken += own
+        left -= own
     trained = (group for group, v in zip(groups, model.vertices, strict=True) if not v.frozen)
     state = {tensor for tensor in chain(*trained) if tensor.offset >= model.size - model.state}
     segments = []
@@ -146,9 +146,13 @@ class Activations:
         memory = engine.empty((plan.total,))
         views = [memory.view(offset, (size,)) for offset, size in plan.regions]
         count = len(VertexBuffers._fields)
-        self._outputs, self._grad_outputs, self._saved, *self._scratch, self._partial_grads = (
-            views[field::count] for field in range(count)
-        )
+        # The views are ordered by vertex, and within a vertex like the fields of `VertexBuffers`.
+        self._outputs = views[0::count]
+        self._grad_outputs = views[1::count]
+        self._saved = views[2::count]
+        self._forward_scratch = views[3::count]
+        self._backward_scratch = views[4::count]
+        self._partial_grads = views[5::count]
         self._rng_state = engine.staging((4,), np.int32)
         self.sparse: RowBuffers | None = None
         if model.sparse_tables:
@@ -261,13 +265,18 @@ class Activations:
         vertex = self._model.vertices[index]
         rows = x.shape[0]
         layer = vertex.layer
-        scratch = self._scratch[0 if grads is None else 1][index]
+        scratch = self._forward_scratch[index]
+        weight_grads = None
+        if grads is not None:
+            scratch = self._backward_scratch[index]
+            if not vertex.frozen:
+                weight_grads = grads.layers[index]
         return LayerContext(
             self._engine,
             tuple(self._read(source, x) for source in vertex.sources),
             self._outputs[index].view(0, (rows, *layer.outputs)),
             weights.layers[index],
-            None if grads is None or vertex.frozen else grads.layers[index],
+            weight_grads,
             self._saved[index].view(0, (layer.saved_size(rows),)),
             scratch.view(0, (layer.scratch_size(rows, training=training),)),
             self._rng_state.array,

@@ -237,7 +237,8 @@ class LayerScope:
         name = f"{self.name}.{suffix}" if suffix else self.name
         vertices = self.builder.vertices
         outputs = layer.outputs
-        if (steps := self.builder.steps) is not None:
+        steps = self.builder.steps
+        if steps is not None:
             layer = time_distributed(layer, steps)
             sources = tuple(VertexRef(one.vertex, (steps, *one.shape)) for one in sources)
         vertices.append(

@@ -53,7 +53,8 @@ def warm_start(
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
     file = _open(path)
-    base = pretrained.schema if (pretrained := describe_pretrained(file)) else None
+    pretrained = describe_pretrained(file)
+    base = pretrained.schema if pretrained else None
     classes = schema.labels
     features = _match_features(model, path, base, schema)
     known = _class_indices(base, schema)
@@ -83,7 +84,8 @@ def warm_start(
                 order = features[tensor.name][0]
                 values = np.where(order[:, None] >= 0, values[order], np.float32(0))
             target = weights[tensor.span].reshape(tensor.shape)
-            if (axis := axes.get(tensor.name, -1)) < 0:
+            axis = axes.get(tensor.name, -1)
+            if axis < 0:
                 target[...] = values
                 continue
             target = np.moveaxis(target, axis, 0)
@@ -218,7 +220,8 @@ def _match_features(
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
             continue
         # A time-distributed layer is narrower than the input, and so has no row for each feature.
-        if isinstance(layer := unwrap(vertex.layer), Dense) and layer.width == model.inputs:
+        layer = unwrap(vertex.layer)
+        if isinstance(layer, Dense) and layer.width == model.inputs:
             # If no feature is shared, a width of -1 matches no tensor, so the layer keeps its random
             # initial weights.
             matches[tensors[0].name] = rows, len(old) if shared else -1

@@ -236,7 +236,8 @@ class Attempt(ProgressDisplay):
         curve = {epoch: one for epoch, one in scores if one is not None and is_compared(epoch)}
         trial = replace(self.trial, epochs=result.epochs, seconds=result.seconds, curve=curve)
         if self._error is None and result.status == "done":
-            if (metrics := self._model_metrics()) is None:
+            metrics = self._model_metrics()
+            if metrics is None:
                 return replace(trial, status="failed", error="it ended before its first validation")
             score = metrics[metric] if metric == self.metric else self._model_score
             if score is None:

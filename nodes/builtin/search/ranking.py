@@ -38,7 +38,8 @@ def check_metric(metric: str, dataset: Dataset) -> None:
     """Raise `UserError` unless ``metric`` is defined on the dataset's validation rows."""
     if metric == "loss" or (metric == "accuracy" and dataset.task == "classification"):
         return
-    if metric not in (defined := scalar_metrics(evaluate_validation(dataset, None))):
+    defined = scalar_metrics(evaluate_validation(dataset, None))
+    if metric not in defined:
         raise UserError(
             f"--metric {metric}: not defined for the validation rows of this {dataset.task} task: "
             f"use one of {', '.join(defined)}"

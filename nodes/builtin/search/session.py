@@ -107,7 +107,8 @@ class SearchSession:
                 f"with --resume {shlex.quote(str(self.directory))}"
             )
         for name in (BEST_FILE, BEST_RECIPE_FILE, TABLE_FILE, PLOT_FILE, RESULT_FILE):
-            if (path := self.directory / name).exists():
+            path = self.directory / name
+            if path.exists():
                 raise UserError(f"{path} would be overwritten: choose another --output")
 
     def create(

@@ -95,7 +95,8 @@ def parse_space(over: Mapping[str, object]) -> Space:
 
 
 def _parse(key: str, text: str) -> Dimension:
-    if (match := _RANGE.fullmatch(text)) is None:
+    match = _RANGE.fullmatch(text)
+    if match is None:
         annotation = annotation_at(Recipe, split_key(key))
         parts = _split(text)
         if "" in parts:

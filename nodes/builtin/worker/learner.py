@@ -197,8 +197,13 @@ class Learner:
         """
         rows = self._load(x, y, sample_weights, sparse)
         self._seed_rng(0, position)
-        pushed, square_sum = (None, None) if accumulation.keep else (out, self._square_sum)
-        if (transfers := position.microbatch.transfers) is not None:
+        pushed = None
+        square_sum = None
+        if not accumulation.keep:
+            pushed = out
+            square_sum = self._square_sum
+        transfers = position.microbatch.transfers
+        if transfers is not None:
             if self._overlaps:
                 self._run_segments(weights, rows, out, transfers, accumulation)
                 return self._finish(rows, 1, pushed, position, square_sum)
@@ -213,8 +218,8 @@ class Learner:
             if not accumulation.keep:
                 self._enqueue_square_sum(total)
 
-        what = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
-        self._replay(("gradient", what, rows, id(given), id(gradient), accumulation), compute)
+        stage_key = self._pretrainer.replay_key(self._stage_at(position), position.microbatch)
+        self._replay(("gradient", stage_key, rows, id(given), id(gradient), accumulation), compute)
         if not accumulation.keep:
             self._host.download(total, out)
         if sparse is None or self._activations.sparse is None:
@@ -272,15 +277,16 @@ class Learner:
             self._earlier_steps = 0
         # Downpour accumulates into `result` during the steps. The other modes write their result only
         # at the end, so until then they use it for each step's gradient, which saves a vector.
-        sums = local.mode == "downpour"
-        gradient = self._gradient if sums else result
-        if sums and not add:
+        is_downpour = local.mode == "downpour"
+        gradient = self._gradient if is_downpour else result
+        if is_downpour and not add:
             vectors.fill(engine, result.flat, 0.0)
-        current = self._trained if sums and weights is None else given
-        examples = steps = 0
+        current = self._trained if is_downpour and weights is None else given
+        examples = 0
+        steps = 0
         for minibatch in minibatches:
             rows = self._local_step(current, gradient, steps, minibatch, rate, momentum)
-            if sums:
+            if is_downpour:
                 vectors.affine(engine, gradient.flat, result.flat, scale=1 / rows, accumulate=True)
             examples += rows
             steps += 1
@@ -289,7 +295,10 @@ class Learner:
         if local.mode == "delta":
             factor = examples if local.weighted else 1.0
             vectors.difference(engine, given.flat, current.flat, result.flat, factor=factor)
-        self._host.download(result, out, None if sums or local.mode == "delta" else current.flat)
+        if local.mode in ("downpour", "delta"):
+            self._host.download(result, out)
+        else:
+            self._host.download(result, out, current.flat)
         return self._finish(examples, steps, out, minibatch[2])
 
     def evaluate(
@@ -348,7 +357,9 @@ class Learner:
     ) -> tuple[Parameters, Parameters]:
         """Return the device vectors for a pass's gradient, and for the sum that ``out`` receives."""
         total = self._host.result(out)
-        return self._host.stack_vector(accumulation.held) if accumulation.held else total, total
+        if accumulation.held:
+            return self._host.stack_vector(accumulation.held), total
+        return total, total
 
     def _run_segments(
         self,
@@ -430,11 +441,14 @@ class Learner:
         rows = self._load(x, y, minibatch[3] if len(minibatch) == 4 else None)
         stage = self._stage_at(position)
         self._seed_rng(step, position)
-        what = self._pretrainer.replay_key(stage, position.microbatch)
+        stage_key = self._pretrainer.replay_key(stage, position.microbatch)
         self._replay(
-            ("local", what, rows, step, id(current), id(gradient)),
+            ("local", stage_key, rows, step, id(current), id(gradient)),
             lambda: self._enqueue_gradient(current, rows, step, gradient, position),
         )
+        trainable = None
+        if self._pretraining is not None:
+            trainable = self._pretraining.trainable_spans(stage)
         self._optimizer(
             current.flat,
             self._trained.flat,
@@ -443,9 +457,7 @@ class Learner:
             rate=rate,
             step=self._earlier_steps + step + 1,
             momentum=momentum,
-            trainable=None
-            if self._pretraining is None
-            else self._pretraining.trainable_spans(stage),
+            trainable=trainable,
         )
         return rows
 
@@ -457,6 +469,7 @@ class Learner:
         gradient: Parameters,
         position: BatchPosition,
     ) -> None:
+        """Enqueue the computation and the clipping of the loaded minibatch's gradient."""
         stage = self._stage_at(position)
         x = self._inputs(rows)
         if stage is not None:
@@ -522,13 +535,15 @@ class Learner:
         sample_weights: Floats | None,
         sparse: SparseInput | None = None,
     ) -> int:
+        """Validate a minibatch, upload it to the device, and return its number of examples."""
         rows = len(x)
         if not rows:
             raise ModelError("the minibatch is empty")
         if len(y) != rows:
             raise ModelError(f"{rows} rows of inputs with {len(y)} of targets")
         self._reserve(rows)
-        if (buffers := self._activations.sparse) is not None:
+        buffers = self._activations.sparse
+        if buffers is not None:
             if sparse is None or len(sparse.batch) != rows:
                 raise ModelError(f"the model needs the ids of all {rows} examples")
             if buffers.load(sparse):
@@ -629,13 +644,13 @@ class Learner:
             norm = math.sqrt(square_sum.host[0]) if self._engine.info.type == "cpu" else None
         elif pushed is not None:
             norm = euclidean_norm(pushed)
-        finite = math.isfinite(loss) and not (norm is not None and math.isnan(norm))
+        finite = math.isfinite(loss) and (norm is None or not math.isnan(norm))
         sums = {"loss": loss}
-        second = sum(step[0][1] for step in stats)
+        score = sum(step[0][1] for step in stats)
         stage = None if position is None else self._stage_at(position)
         if stage is None:
             if self._model.loss in CLASSIFICATION_LOSSES:  # averaged over a sequence's positions
-                sums["accuracy"] = second / self._model.positions
+                sums["accuracy"] = score / self._model.positions
         elif self._pretraining is not None and self._pretraining.stages[stage].is_binary:
-            sums["pseudo_likelihood"] = -second  # the kernel sums the negative log
+            sums["pseudo_likelihood"] = -score  # the kernel sums the negative log
         return StepResult(examples, sums, finite, norm=norm)

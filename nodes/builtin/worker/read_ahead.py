@@ -110,7 +110,7 @@ class ReadAhead:
         return (epoch, position) if position < self._examples else (epoch + 1, 0)
 
     def _gather(self, epoch: int, start: int, reused: _Chunk | None) -> _Chunk:
-        """Start to load a chunk in the background, recycling the arrays of ``reused`` if it is given."""
+        """Start to load a chunk in the background, in the arrays of ``reused`` if it is given."""
         if reused is not None:
             arrays = reused.arrays
         else:

@@ -257,7 +257,8 @@ def _kernel_checks(recipe: Recipe) -> list[str]:
 def _check_kernels(engine: Engine, recipe: Recipe) -> None:
     """Raise `DeviceError` unless an engine passes the `_kernel_checks` of a recipe."""
     for name in _kernel_checks(recipe):
-        if (error := verify.check(engine, name)) > verify.TOLERANCE:
+        error = verify.check(engine, name)
+        if error > verify.TOLERANCE:
             raise DeviceError(f"wrong result: {name} differs from NumPy's by {error:.2%}")
 
 

@@ -234,12 +234,14 @@ def check_weights(location: str, values: npt.NDArray[Any], rows: int) -> Floats:
     """Return an array of sample weights as float32 [rows], or raise `DataError` if it is invalid."""
     if values.shape != (rows,) or values.dtype.kind not in "buif":
         raise DataError(f"{location} is {values.dtype} {list(values.shape)}, not {rows:,} numbers")
-    if (bad := invalid_weights(values.astype(np.float64))).any():
+    bad = invalid_weights(values.astype(np.float64))
+    if bad.any():
         raise DataError(
             f"{location}, row {bad.argmax()}: has {values[bad][0]!s}, but a sample weight is a finite "
             "number of at least 0"
         )
-    if not (weights := values.astype(np.float32)).any():
+    weights = values.astype(np.float32)
+    if not weights.any():
         raise DataError(f"{location}: all sample weights are zero")
     return weights
 
@@ -248,7 +250,8 @@ def attach_weights(rows: Examples, given: NamedArray | None) -> Examples:
     """Return the examples with the sample weights ``given``, but without those whose weight is 0."""
     if given is None:
         return rows
-    kept = np.flatnonzero(weights := check_weights(*given, len(rows.y)))
+    weights = check_weights(*given, len(rows.y))
+    kept = np.flatnonzero(weights)
     return Examples(RowView(rows.x, kept), rows.y[kept], weights[kept])
 
 
@@ -336,7 +339,8 @@ def attach_labels(
         )
     if task == "multilabel":
         matrix = flatten_rows(*y)
-        if (bad := (matrix != 0) & (matrix != 1)).any():
+        bad = (matrix != 0) & (matrix != 1)
+        if bad.any():
             raise DataError(
                 f"{y.location}, row {bad.any(axis=1).argmax()}: has {matrix[bad][0]!s}, but a "
                 "multi-label classification needs 0 or 1"
@@ -383,7 +387,8 @@ def _check_rows(location: str, array: npt.NDArray[Any]) -> None:
     if array.dtype.kind != "f":
         return
     for start, part in chunks(array):
-        if not (fits := fits_float32(part)).all():
+        fits = fits_float32(part)
+        if not fits.all():
             row, *column = np.argwhere(~fits)[0].tolist()
             in_column = ""
             if column:

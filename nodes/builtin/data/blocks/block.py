@@ -86,7 +86,8 @@ class Block:
         tensors = {"dense": self.x.dense, "labels": self.y}
         if self.x.weights is not None:
             tensors["weights"] = self.x.weights
-        if (sparse := self.x.sparse) is not None:
+        sparse = self.x.sparse
+        if sparse is not None:
             tensors["indptr"] = sparse.indptr.astype(np.int64, copy=False)
             if sparse.width is None:
                 tensors["ids"], tensors["indices"] = _dictionary_encode(sparse.indices)

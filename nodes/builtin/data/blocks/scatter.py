@@ -125,7 +125,8 @@ class _Run:
         weights = rows.x.weights
         self._weights = [] if weights is None else [_Stack(path.with_suffix(".weights"), weights)]
         self._sparse: list[_Stack] = []
-        if (sparse := rows.x.sparse) is not None:
+        sparse = rows.x.sparse
+        if sparse is not None:
             self._width = sparse.width
             arrays = sparse.indptr, sparse.indices, sparse.values
             self._sparse = [_Stack(path.with_suffix(f".{n}"), a) for n, a in enumerate(arrays)]
@@ -135,7 +136,8 @@ class _Run:
             self._labels.push(piece.y)
             if piece.x.weights is not None:
                 self._weights[0].push(piece.x.weights)
-            if (sparse := piece.x.sparse) is not None:
+            sparse = piece.x.sparse
+            if sparse is not None:
                 arrays = np.diff(sparse.indptr), sparse.indices, sparse.values
                 for stack, array in zip(self._sparse, arrays, strict=True):
                     stack.push(array)

@@ -153,7 +153,8 @@ def fit_normalization(
         raise _unreadable(sample, problems)
     mean = np.mean(means, 0)
     std = np.sqrt(np.mean(variances, 0) + np.var(means, 0))
-    if (constant := std <= 1e-6 * np.abs(mean)).all():
+    constant = std <= 1e-6 * np.abs(mean)
+    if constant.all():
         raise DataError("all images are blank and alike, so nothing can be learned from them")
     # A nearly constant channel must not be amplified into noise.
     std = np.maximum(std, 0.1 * std[~constant].max())

@@ -184,7 +184,8 @@ def _walk(directory: Path) -> tuple[list[str], list[str]]:
         seen = {_inode(path.stat()) for path in (top, *top.parents)}
         while pending:
             prefix = pending.popleft()
-            with os.scandir(current := directory / prefix) as entries:
+            current = directory / prefix
+            with os.scandir(current) as entries:
                 visible = [e for e in entries if not e.name.startswith((".", "__MACOSX"))]
             for entry in sorted(visible, key=lambda entry: (entry.is_symlink(), entry.name)):
                 name = prefix + entry.name

@@ -226,7 +226,8 @@ def _list_inputs(path: Path, *, video: bool) -> list[str]:
     """Return the images or the videos under ``path``; raise `DataError` if there are none."""
     media = list_media(path)
     noun = "videos" if video else "images"
-    if not (files := [file for file in media if is_video(file) == video]):
+    files = [file for file in media if is_video(file) == video]
+    if not files:
         raise DataError(f"{path}: the model was trained on {noun}, but there are none")
     if len(files) < len(media):
         echo(f"{path}: skipped {pluralize(len(media) - len(files), 'file')} other than {noun}")

@@ -249,7 +249,8 @@ class StepConfig(Section):
             if any(left >= right for left, right in pairwise(getattr(self, key) or ())):
                 raise field_error(key, "must be increasing")
         for key in ("categories", "parts"):
-            if len(set(items := getattr(self, key) or ())) < len(items):
+            items = getattr(self, key) or ()
+            if len(set(items)) < len(items):
                 raise field_error(key, "must not repeat a value")
         if self.type == "piecewise_linear" and len(self.boundaries or ()) == 1:
             raise field_error("boundaries", "must have at least 2 values")

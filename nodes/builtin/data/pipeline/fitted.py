@@ -361,7 +361,8 @@ class FittedPipeline(Section):
         for name in self.id_columns or self._sparse:
             part = values[name]
             assert isinstance(part, Ragged)
-            if not (finite := np.abs(part.values) <= FLOAT32_MAX).all():
+            finite = np.abs(part.values) <= FLOAT32_MAX
+            if not finite.all():
                 raise _not_finite(name, np.unique(part.rows[~finite]))
             if name in self.feature_ids:
                 part = _to_ids(part, self.feature_ids[name], field=name in self.fields)

@@ -212,7 +212,8 @@ def with_numbers(array: pa.Array | pa.ChunkedArray, spelling: InferredType | Non
     array = inputs.plain_array(array)
     if spelling is None or not spelling.input.is_plain_number or not inputs.is_string(array.type):
         return array
-    return array if (numbers := cells.exact_numbers(array)) is None else numbers
+    numbers = cells.exact_numbers(array)
+    return array if numbers is None else numbers
 
 
 def media_files(strings: pa.Array | pa.ChunkedArray) -> list[str]:

@@ -158,7 +158,8 @@ class Input(Section):
         """
         if pa.types.is_floating(ids.type):
             values = cells.to_doubles(ids)
-            if (rounded := np.abs(values) >= cells.MAX_EXACT_INTEGER).any():
+            rounded = np.abs(values) >= cells.MAX_EXACT_INTEGER
+            if rounded.any():
                 problem = _lost_digits(values[rounded.argmax()])
                 report.reject(self.name, np.unique(rows[rounded]), problem)
 
@@ -169,7 +170,8 @@ class Input(Section):
         have no vocabulary, so a word among them is one more id. It does not change the ids of the other
         rows: "007" beside "u3" is still 7.
         """
-        if (numbers := cells.exact_numbers(strings)) is not None:
+        numbers = cells.exact_numbers(strings)
+        if numbers is not None:
             return numbers
         codes = cells.without_missing(strings)
         if self.kind != "id":
@@ -194,7 +196,8 @@ class Input(Section):
             values = cells.to_seconds(array)
         else:
             values = cells.to_doubles(array)
-        if np.count_nonzero(huge := np.abs(values) > FLOAT32_MAX):
+        huge = np.abs(values) > FLOAT32_MAX
+        if np.count_nonzero(huge):
             self._reject(huge, f"{values[huge.argmax()]}", "a finite float32", report)
             values = np.where(huge, np.nan, values)
         return values
@@ -226,7 +229,8 @@ class Input(Section):
             else cells.to_doubles(numbers)
         )
         seconds = np.floor(ticks / cells.TICKS[self.time_unit])
-        if (far := np.abs(seconds) >= MAX_UNIX_SECONDS).any():
+        far = np.abs(seconds) >= MAX_UNIX_SECONDS
+        if far.any():
             self._reject(far, f"{ticks[far.argmax()]:.0f}", expected, report)
             seconds[far] = np.nan
         if numbers is None:
@@ -247,7 +251,8 @@ class Input(Section):
             known = pc.is_in(zones, pa.array(accepted))
             if cells.ANY_ZONE in self.zones:
                 known = pc.or_(known, pc.not_equal(zones, ""))
-            if (other := ~cells.to_mask(known) & ~np.isnan(seconds)).any():
+            other = ~cells.to_mask(known) & ~np.isnan(seconds)
+            if other.any():
                 example = quote(dates.slice(other.argmax(), 1).cast(pa.string())[0].as_py())
                 report.count("time zone", self.name, int(other.sum()), example)
         return seconds
@@ -288,7 +293,8 @@ class Input(Section):
                 indices.cast(pa.int64(), safe=False).to_numpy(),
                 cells.to_doubles(values),
             )
-        if (huge := np.abs(entries.values) > FLOAT32_MAX).any():
+        huge = np.abs(entries.values) > FLOAT32_MAX
+        if huge.any():
             problem = f"contains {entries.values[huge.argmax()]}, not a finite float32"
             report.reject(self.name, np.unique(entries.rows[huge]), problem)
             return Ragged(entries.indptr, entries.indices, np.where(huge, np.nan, entries.values))

@@ -58,7 +58,8 @@ def with_unix_times(inferred: InferredType, array: pa.Array) -> InferredType:
     name = inferred.input.name
     if inferred.unusable or not inferred.input.is_plain_number:
         return inferred
-    if (source := infer_unix_time(name, array)) is None:
+    source = infer_unix_time(name, array)
+    if source is None:
         return inferred
     sizes = _magnitudes(name, array)
     if np.ptp(sizes) < DAY * TICKS[source.time_unit]:  # a date would lose the fractions of seconds

@@ -53,7 +53,8 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
         DataError: A column that the model reads is absent, and the user has not dropped it. Or a
             query changed a column under its own name, and the new data has no query.
     """
-    if (known := base.schema.tabular) is None:
+    known = base.schema.tabular
+    if known is None:
         if base.inputs and config.columns is None and has_names(source):
             columns = tuple(find_inputs(source.name, source.names, base.inputs))
             return config.model_copy(update={"columns": columns})
@@ -76,7 +77,8 @@ def inherit_columns(source: TabularData, config: DataConfig, base: Pretrained) -
     label = known.labels if reordered and len(known.labels) > 1 else config.label
     weights = config.sample_weight
     if weights is None and known.sample_weight is not None:
-        if (found := match_weights(source, known)) is None:
+        found = match_weights(source, known)
+        if found is None:
             echo(f"warning: {source.name}: has no sample weights, so all rows count equally")
         elif found not in map(str, drop) or not base.changed(config, "drop"):
             weights = found if source.named else int(found)

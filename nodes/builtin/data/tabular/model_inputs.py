@@ -140,7 +140,8 @@ def read_as_trained(
         if labels:
             target = Target.of(data, labels, schema.task, lambda: schema.label_encoder)
             target = replace(target, weights=weights)
-            if (count := target.outputs) != schema.outputs:
+            count = target.outputs
+            if count != schema.outputs:
                 raise DataError(f"{data.name}: has {count} of the model's {schema.outputs} targets")
         reader = ChunkReader(data, names, inputs, target, options.config, counts=options.counts)
         yield ModelInputs(data.rows, chunks(reader))
@@ -170,7 +171,8 @@ def _array_encoder(schema: Schema, widths: Mapping[str, int]) -> Encode:
         if name in widths and is_list(column.type):
             lengths = pc.list_value_length(column).fill_null(0).to_numpy()
             column = column.flatten()
-        if len(wrong := np.flatnonzero(lengths != width)):
+        wrong = np.flatnonzero(lengths != width)
+        if len(wrong):
             raise CellError(name, wrong, f"does not have {pluralize(width, 'number')}")
         return np.reshape(Input(name=name, kind="number").read(column, report), (-1, width))  # type: ignore[arg-type]
 

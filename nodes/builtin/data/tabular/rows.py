@@ -95,7 +95,8 @@ class Target:
         values = np.asarray(
             Input(name=self.weights, kind="number").read(batch[self.weights], ValueCounts())
         )
-        if len(bad := np.flatnonzero(invalid_weights(values))):
+        bad = np.flatnonzero(invalid_weights(values))
+        if len(bad):
             found = "is missing" if np.isnan(values[bad[0]]) else f"is {values[bad[0]]:g}"
             raise CellError(
                 self.weights, bad, f"{found}, but a sample weight is a finite number of at least 0"
@@ -263,7 +264,8 @@ class ChunkReader:
             echo(line)
 
     def _complete(self, chunk: Chunk) -> Chunk:
-        if (target := self._target) is not None:
+        target = self._target
+        if target is not None:
             chunk, weights = self._valid(chunk, target.read_weights)
             if weights is not None:
                 chunk = self._leave_out(
@@ -272,7 +274,8 @@ class ChunkReader:
             for name in target.names:
                 mask = labels.missing_labels(chunk.batch[name], target.encoder)
                 chunk = self._require(chunk, mask, "label", name)
-        if (column := self._split_column) is not None:
+        column = self._split_column
+        if column is not None:
             chunk, keys = self._valid(chunk, column.read)
             chunk = self._require(chunk, np.isnan(keys), column.unit, column.input.name)
         # Rows are left out before they are assigned to a split, and before the pipeline is fitted.

@@ -84,8 +84,10 @@ def find_split_column(data: TabularData, labels: Sequence[str], config: DataConf
         DataError: There is no such column, or it is the label.
     """
     for key in ("split_by_time", "split_by_group"):
-        if (column := getattr(config, key)) is not None:
-            if (name := find_column(data, column, f"data.{key}")) in labels:
+        column = getattr(config, key)
+        if column is not None:
+            name = find_column(data, column, f"data.{key}")
+            if name in labels:
                 raise DataError(f"{data.name}: data.{key} is the label column {name!r}")
             return name
     return None
@@ -99,7 +101,8 @@ def find_weights(data: TabularData, labels: Sequence[str], config: DataConfig) -
     """
     if config.sample_weight is None:
         return None
-    if (name := find_column(data, config.sample_weight, "data.sample_weight")) in labels:
+    name = find_column(data, config.sample_weight, "data.sample_weight")
+    if name in labels:
         raise DataError(
             f"{data.name}: data.sample_weight is the label column {name!r}: set --label"
         )
@@ -108,7 +111,8 @@ def find_weights(data: TabularData, labels: Sequence[str], config: DataConfig) -
 
 def match_weights(data: TabularData, known: TabularSchema) -> str | None:
     """Return the column of new data that holds the sample weights, as in training, or None."""
-    if (name := known.sample_weight) is None or (known.named and has_names(data)):
+    name = known.sample_weight
+    if name is None or (known.named and has_names(data)):
         return name if name in data.names else None
     return data.names[known.names.index(name)] if len(data.names) == len(known.names) else None
 

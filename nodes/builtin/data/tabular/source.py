@@ -126,7 +126,8 @@ def _to_frame(data: Any, schema: Schema, options: InputOptions) -> tuple[Any, In
         x = rows_to_columns(x, known)
     if isinstance(x, Mapping):
         for column in sparse:
-            if isinstance(rows := x.get(column), list):
+            rows = x.get(column)
+            if isinstance(rows, list):
                 x = {**x, column: sparse_rows(column, rows)}
     if y is None:
         return x, options

@@ -115,7 +115,8 @@ def _find_dependence(
         times = _numbers(sample, name, formats)
         if times is not None and (is_date or _count_time(times[~np.isnan(times)])):
             periods = np.where(np.isnan(times), np.nan, _ranks(times) * PERIODS // len(times))
-            if (share := _explained(periods, label, classes=classes)) >= MIN_DRIFT:
+            share = _explained(periods, label, classes=classes)
+            if share >= MIN_DRIFT:
                 yield "time", share
     if not (is_string(stored) or pa.types.is_integer(stored) or pa.types.is_floating(stored)):
         return

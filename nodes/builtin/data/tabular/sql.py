@@ -207,7 +207,8 @@ class Query:
         unnests = any(node.get("function_name") in ("unnest", "unlist") for node in self._nodes)
         if not unnests and all(node.get("type") != "JOIN" for node in self._nodes):
             return False
-        if (ordered := self._ordered_by_rowid(connection)) is None:
+        ordered = self._ordered_by_rowid(connection)
+        if ordered is None:
             return unnests  # the rows cannot be traced, and such a join already counts as reordered
         tree = _parse(ordered)[0]
         select = tree["statements"][0]["node"]
@@ -270,7 +271,8 @@ def _load(
     types = {column: pa.null() for column in days if column not in with_commas}
     for batch in data.batches():
         for column in list(types):
-            if (values := cells.to_native(batch[column], days[column])) is None:
+            values = cells.to_native(batch[column], days[column])
+            if values is None:
                 del types[column]
             else:
                 types[column] = common_type(types[column], values.type)

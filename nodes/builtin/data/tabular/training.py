@@ -417,7 +417,8 @@ class _TrainingRows:
             start, stop = np.searchsorted(chosen, [seen, seen + len(training)])
             taken = training[chosen[start:stop] - seen]
             batches.append(chunk.batch.select(self.features).take(taken))
-            if (given := self.target.read_weights(chunk.batch)) is not None:
+            given = self.target.read_weights(chunk.batch)
+            if given is not None:
                 weights.append(given[taken])
             seen += len(training)
         sample = pa.Table.from_batches(batches).combine_chunks()

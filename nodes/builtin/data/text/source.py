@@ -164,7 +164,8 @@ def read_text(
     with cache.writing(), cache.scratch() as scratch, (scratch / "text").open("w+b") as spool:
         for file, line, points in _code_points(path, encoding):
             codes = index_of[points]
-            if codes[first := int(codes.argmin())] < 0:
+            first = int(codes.argmin())
+            if codes[first] < 0:
                 line += int(np.count_nonzero(points[:first] == ord("\n")))
                 raise DataError(
                     f"{file}: line {line}: character {chr(points[first])!r} is not in the training "

@@ -192,7 +192,8 @@ def _mask_source(tensor: Any, operations: dict[str, Any]) -> tuple[Ref, float] |
     """
     for _ in _MASK_OPERATIONS:
         (ref,) = references(tensor)
-        if (operation := operations.get(ref.layer)) is None:
+        operation = operations.get(ref.layer)
+        if operation is None:
             break
         tensor, *others = operation["inbound_nodes"][0]["args"]
         if operation["class_name"] == "NotEqual" and isinstance(others[0], int | float):

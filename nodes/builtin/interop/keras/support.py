@@ -139,7 +139,8 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
             value = value["config"]["name"] if isinstance(value, dict) else value
             supported = value in (None, *_DTYPES) or layer.kind == "InputLayer"
         elif key in allowed:
-            supported = (values := allowed[key]) is None or value in values
+            values = allowed[key]
+            supported = values is None or value in values
         else:
             supported = key.endswith(("_initializer", "_regularizer", "_constraint"))
         if not supported:

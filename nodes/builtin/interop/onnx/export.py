@@ -46,7 +46,8 @@ def to_onnx(
         ModelError: ONNX cannot express a layer or a preprocessing step, or the model is too large.
     """
     tables = trained.rows.values()
-    if (rows := sum(map(len, tables))) > MAX_SPARSE_ROWS:
+    rows = sum(map(len, tables))
+    if rows > MAX_SPARSE_ROWS:
         raise ModelError(
             f"{trained.path}: its sparse tables have {rows:,} rows, and ONNX export is limited to "
             f"{MAX_SPARSE_ROWS:,}: serve the model with `paramserver predict --listen`"
@@ -117,7 +118,8 @@ def _add_values(g: OnnxGraph, trained: TrainedModel, outputs: list[Tensor]) -> N
         for head, x in zip(trained.model.heads, outputs, strict=True)
     ]
     y = g("Concat", *parts, axis=1)
-    if (target := trained.schema.target) is not None:
+    target = trained.schema.target
+    if target is not None:
         y = g("Mul", g.cast(y, np.float64), np.array(target.std, np.float64))
         y = g("Add", y, np.array(target.mean, np.float64))
     g.output("predictions", y, trained.dtype, (trained.model.width,))

@@ -119,7 +119,7 @@ class Vocabulary:
         )
 
     def _find(self, ids: Ints) -> np.typing.NDArray[np.bool_]:
-        """Return a mask of the ``ids`` that have a row, and note that their original values are known."""
+        """Return a mask of the ``ids`` that have a row, and mark their original values as known."""
         positions = np.searchsorted(self._ids, ids)
         found = positions < len(self._ids)
         found[found] = self._ids[positions[found]] == ids[found]

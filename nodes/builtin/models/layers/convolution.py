@@ -84,7 +84,8 @@ class Conv2d(_Convolution):
         if ctx.grad_weights is not None:
             weight, bias = ctx.grad_weights
             engine.convolve_backward_filter(x, grad_output, weight, self.window, grad_bias=bias)
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             epilogue = Epilogue(derivative=(grad_input.activation, x))
             weight = ctx.weights[0]
             out = grad_input.out
@@ -123,5 +124,6 @@ class GroupedConv2d(_Convolution):
             sums = ctx.scratch.view(0, (x.shape[0], self.filters))
             scatter(engine, grad_output, View((sums.size, *self.outputs[1:]), (1, 0, 0)), sums)
             column_sum(engine, sums, bias)
-        if (grad := grad_inputs[0]) is not None:
+        grad = grad_inputs[0]
+        if grad is not None:
             grouped_convolve_backward_data(engine, grad_output, ctx.weights[0], grad.out, window)

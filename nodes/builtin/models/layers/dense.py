@@ -88,7 +88,8 @@ class Dense(BaseLayer):
             ctx.engine.matmul(x, dy, grad, layout="tn", column_sums=grad_bias)
             if self.max_norm is not None:
                 max_norm_gradient(ctx.engine, grad, ctx.weights[0], grad, limit=self.max_norm)
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             epilogue = Epilogue(derivative=(grad_input.activation, x))
             out = as_matrix(grad_input.out, self.width)
             ctx.engine.matmul(dy, self._weight(ctx), out, epilogue, layout="nt")

@@ -46,7 +46,8 @@ class Activation(SameShapeLayer):
 
         The caller has already multiplied `grad_output` by the activation's derivative.
         """
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(ctx.engine, grad_output, grad_input.out)
 
 
@@ -60,7 +61,8 @@ class Gelu(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             gelu_gradient(ctx.engine, grad_output, ctx.inputs[0], grad_input.out)
 
 
@@ -76,7 +78,8 @@ class Nonlinear(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad := grad_inputs[0]) is not None:
+        grad = grad_inputs[0]
+        if grad is not None:
             nonlinearity_gradient(ctx.engine, self.function, grad_output, ctx.inputs[0], grad.out)
 
 
@@ -92,7 +95,8 @@ class Softmax(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             arrays = (grad_output, ctx.out, grad_input.out)
             softmax_gradient(ctx.engine, *(as_matrix(one, self.shape[-1]) for one in arrays))
 
@@ -146,7 +150,8 @@ class Prelu(SameShapeLayer):
         (x,) = ctx.inputs
         slopes, below = self._buffers(ctx)
         nonlinearity_gradient(engine, _RELU, grad_output, x, below)
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(engine, below, grad_input.out)
         difference(engine, grad_output, below, below)  # the gradient where x <= 0
         if grad_input is not None:
@@ -172,7 +177,8 @@ class Affine(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(ctx.engine, grad_output, grad_input.out, scale=self.scale)
 
 
@@ -209,7 +215,8 @@ class Dropout(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Apply the forward pass's mask to the gradient."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             self._mask(ctx, grad_output, grad_input.out)
 
     def _mask(self, ctx: LayerContext, x: Array, out: Array) -> None:

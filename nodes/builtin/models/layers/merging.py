@@ -103,7 +103,8 @@ class SliceLayer(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input, which is zero outside the slice."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             fill(ctx.engine, grad_input.out, 0.0)
             self._copy(ctx, grad_output, grad_input.out)
 
@@ -133,7 +134,8 @@ class Transpose(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the transposition of the gradient."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             transpose(ctx.engine, grad_output, grad_input.out)
 
 
@@ -148,7 +150,8 @@ class UnitNorm(SameShapeLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             arrays = (grad_output, ctx.inputs[0], grad_input.out)
             dy, x, out = (as_matrix(array, math.prod(self.shape)) for array in arrays)
             l2_normalize_gradient(ctx.engine, dy, x, out)

@@ -122,7 +122,8 @@ class BatchNorm(SameShapeLayer):
 
         This reuses the inference kernel, with the running variance but a mean and a bias of zero.
         """
-        if (grad_input := grad_inputs[0]) is None:
+        grad_input = grad_inputs[0]
+        if grad_input is None:
             return
         engine = ctx.engine
         gain, _, running = ctx.weights

@@ -35,7 +35,8 @@ class Pool2d(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the input."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             out, name = grad_input
             operands = grad_output, ctx.inputs[0], out, self.window
             pool_gradient(ctx.engine, self.kind, *operands, extra=self.extra, derivative=name)

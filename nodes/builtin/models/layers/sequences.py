@@ -88,7 +88,8 @@ class PositionEmbedding(SameShapeLayer):
             column_sum(
                 ctx.engine, as_matrix(grad_output, size), ctx.grad_weights[0].view(0, (size,))
             )
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             affine(ctx.engine, grad_output, grad_input.out)
 
 
@@ -280,7 +281,8 @@ class Attention(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the queries, keys and values."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             arrays = grad_output, ctx.inputs[0], ctx.out, ctx.saved, grad_input.out
             mask = _mask(ctx)
             attention_gradient(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=mask)

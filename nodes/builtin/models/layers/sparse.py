@@ -136,5 +136,6 @@ class Interactions(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the embeddings."""
-        if (grad_input := grad_inputs[0]) is not None:
+        grad_input = grad_inputs[0]
+        if grad_input is not None:
             sparse.interactions_gradient(ctx.engine, ctx.inputs[0], grad_output, grad_input.out)

@@ -29,7 +29,7 @@ SIZES = {"train": 1_000_000, "validation": 50_000, "test": 100_000}
 QUICK_DIVISOR = 50
 ROUNDS = 3
 BATCH = 6250
-"""The batch size. It divides the training rows, since a shorter last step's examples would weigh more."""
+"""The batch size. It divides the training rows, as a shorter last step's examples would weigh more."""
 QUICK_BATCH = 250
 """The batch size with ``--quick``, which also divides the training rows."""
 RATES = ((0.0, 0.1), (0.95, 0.03))

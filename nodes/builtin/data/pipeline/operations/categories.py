@@ -127,7 +127,8 @@ class OneHot(ColumnOperation):
             return [Ragged(counts.indptr, counts.indices, np.ones_like(counts.values))]
         strings = _as_strings(value)
         indices = strings.lookup(self._vocabulary)
-        if (unknown := indices < 0).any():
+        unknown = indices < 0
+        if unknown.any():
             missing = strings.missing
             unknown &= ~missing
             if self.other:

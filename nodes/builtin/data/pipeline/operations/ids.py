@@ -76,7 +76,8 @@ class MakeIds(ColumnOperation):
             return Ragged.from_rows(value.row_count, value.rows, ids, np.ones(len(ids), np.float32))
         if not isinstance(value, Ragged):
             return Input(name=self.column, kind="id").read_ids(pa.array(value), report)
-        if (missing := np.isnan(value.values)).any():  # absent, like any other index
+        missing = np.isnan(value.values)
+        if missing.any():  # absent, like any other index
             known = ~missing
             rows = value.rows[known]
             ids = value.indices[known]

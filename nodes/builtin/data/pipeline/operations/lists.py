@@ -62,7 +62,8 @@ class Vector(ColumnOperation):
     def apply(self, value: Ragged, report: ValueCounts) -> list[Value]:
         lengths = np.diff(value.indptr)
         length = len(self.centers)
-        if (bad := (lengths != length) & (lengths > 0)).any():
+        bad = (lengths != length) & (lengths > 0)
+        if bad.any():
             problem = f"has a list of length {lengths[bad.argmax()]}, not {length}"
             report.reject(self.column, np.flatnonzero(bad), problem)
         scaling = Transform(mean=np.array(self.centers), factor=np.array(self.factors))

@@ -116,7 +116,8 @@ class Log(_NumberOperation):
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         shifted = value + self.offset
-        if (bad := shifted <= 0).any():
+        bad = shifted <= 0
+        if bad.any():
             problem = (
                 f"is {value[bad.argmax()]:g}, but its log step needs values above "
                 f"{0.0 - self.offset:g}: set the step's offset, or clip first"

@@ -80,7 +80,10 @@ _TIMES = ("%H:%M", "%H:%M:%S", "%H:%M:%S.%f", "%I:%M %p", "%I:%M:%S %p")
 
 def parse_number(text: str) -> float | None:
     """Parse one cell as a float, which may be infinite or NaN; return None if it is not a number."""
-    return float(text) if text.isascii() and _NUMBER.match(text := text.strip()) else None
+    if not text.isascii():
+        return None
+    text = text.strip()
+    return float(text) if _NUMBER.match(text) else None
 
 
 def is_missing_token(text: str) -> bool:

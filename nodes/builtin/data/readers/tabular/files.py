@@ -88,7 +88,8 @@ class Files:
         first: PartReader | None = None
         for file in files or self._versions:
             try:
-                parts.append(part := self._open(file, first))
+                part = self._open(file, first)
+                parts.append(part)
                 first = first or part
             except DataError as error:
                 parts.append(error)

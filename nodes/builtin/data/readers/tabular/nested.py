@@ -92,6 +92,7 @@ def find_leaves(
 
     leaves: dict[str, LeafColumn] = {}
     for leaf in walk(columns, LeafColumn((), (), None)):
-        if leaves.setdefault(name := ".".join(leaf.keys), leaf) is not leaf:
+        name = ".".join(leaf.keys)
+        if leaves.setdefault(name, leaf) is not leaf:
             raise DataError(f"{location}: {name!r} names both a column and a field of an object")
     return leaves

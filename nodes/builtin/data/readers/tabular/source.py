@@ -180,7 +180,7 @@ class TabularData:
 
     @property
     def _raw(self) -> TabularData:
-        """The input of the SQL query if this data is a query's result, and otherwise this data itself."""
+        """The input of the SQL query if this data is a query's result, or else this data itself."""
         return getattr(self._origin, "main", self)
 
     @property

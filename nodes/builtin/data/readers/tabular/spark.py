@@ -30,7 +30,8 @@ def select_columns(frame: Any, names: Collection[str]) -> list[Any]:
         DataError: A name is missing or ambiguous, or a vector is nested in its column.
     """
     for name in names:
-        if (count := frame.columns.count(name)) != 1:
+        count = frame.columns.count(name)
+        if count != 1:
             problem = f"{count} columns named" if count else "no column"
             raise DataError(f"the DataFrame has {problem} {name!r} (it has {frame.columns})")
         kind = frame.schema[name].dataType

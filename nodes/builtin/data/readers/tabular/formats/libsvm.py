@@ -48,7 +48,8 @@ class LibsvmFile:
         for numbers, lines in read_lines(self._path, "latin-1", "#"):  # comments in any encoding
             if cells.contains(lines, "q"):
                 lines = pc.replace_substring_regex(lines, r"^(\S+)\s+qid:\S*", r"\1")
-            if (batch := _parse(lines)) is None:
+            batch = _parse(lines)
+            if batch is None:
                 problems = [_find_problem(line) for line in lines.to_pylist()]
                 for number, problem in zip(numbers, problems, strict=True):
                     if problem:

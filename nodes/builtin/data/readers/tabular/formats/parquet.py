@@ -185,7 +185,8 @@ def _length(value: str, kind: Any) -> str:
 
 def _list_length(value: str, element: Any) -> str:
     total = f"{MIN_VALUE_BYTES} * len({value})"
-    if (size := _length("x", element)) == "0":
+    size = _length("x", element)
+    if size == "0":
         return total
     return f"{total} + coalesce(list_sum(list_transform({value}, lambda x: {size})), 0)"
 
