@@ -1,4 +1,4 @@
-"""Decides which state beside the weights a warm start takes over from the run that wrote its model."""
+"""Carries the optimizer state of an earlier run over to a warm start, where it still fits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chooses the number of peers of a local run whose user has set none.
+"""Chooses the number of peers of a local run if the user has not set it.
 
 One peer already computes on all cores, and exchanges nothing with other processes. A further peer
 therefore shortens a step only if both of these conditions hold:

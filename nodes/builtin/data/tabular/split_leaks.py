@@ -1,4 +1,4 @@
-"""Detects that a random split probably leaks, for `paramserver train` and `paramserver analyze`.
+"""Warns if a random split would put related rows, such as those of one user, on both sides.
 
 A random split leaks if a held-out row has training rows of its own group or time, from which its label
 can be looked up. The sign of that is a column whose groups or periods explain much of the label.
