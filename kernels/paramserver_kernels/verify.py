@@ -17,7 +17,7 @@ from paramserver_kernels.engine.arrays import Array, GemmLayout
 from paramserver_kernels.engine.epilogue import Epilogue
 from paramserver_kernels.engine.interface import Engine
 from paramserver_kernels.engine.optimizer import OPTIMIZERS, OptimizerSpec, state_count
-from paramserver_kernels.engine.window import SlidingWindow
+from paramserver_kernels.engine.window import Window
 from paramserver_kernels.ops import (
     activations,
     attention,
@@ -45,14 +45,9 @@ from paramserver_kernels.reference.engine import NumpyEngine
 TOLERANCE = 1e-4
 """The largest error that a check allows, relative to the largest magnitude in the reference's array."""
 
-ROWS = 70
-COLUMNS = 33
-INNER = 130
-BATCH = 5
-STEPS = 9
-MATRIX = (ROWS, COLUMNS)
-ROW = (COLUMNS,)
-IMAGES = (BATCH, 6, 13, 11)
+ROWS, COLUMNS, INNER = 70, 33, 130
+BATCH, STEPS = 5, 9
+MATRIX, ROW, IMAGES = (ROWS, COLUMNS), (COLUMNS,), (BATCH, 6, 13, 11)
 MATMUL_SHAPES = {
     "": (ROWS, COLUMNS, INNER),
     ", deep": (STEPS, COLUMNS, 530),
@@ -60,24 +55,21 @@ MATMUL_SHAPES = {
     ", large": (710, 650, 19),
 }
 """(M, N, K) by the suffix of the check's name. A GPU has another kernel for each of these shapes."""
-WINDOW = SlidingWindow((3, 3), (2, 2), (1, 1))
-POSITIONS = (7, 6)
-RNG = random.rng_state(7, 11, 13)
-LABELS = np.arange(ROWS, dtype=np.int32) % COLUMNS
+WINDOW, POSITIONS = Window((3, 3), (2, 2), (1, 1)), (7, 6)
+RNG, LABELS = random.rng_state(7, 11, 13), np.arange(ROWS, dtype=np.int32) % COLUMNS
 PROBABILITIES = np.random.default_rng(7).dirichlet(np.ones(COLUMNS), ROWS).astype(np.float32)
 
 
 def relative_error(
     got: np.ndarray, expected: np.ndarray, floor: float = 0.0, *, order: float = 2
 ) -> float:
-    """Return ``norm(got - expected) / max(norm(expected), floor)``.
+    """Return the norm of ``got - expected``, divided by that of `expected` or by a larger `floor`.
 
     `order` selects the norm, as in `numpy.linalg.norm`. Elements for which the reference is NaN or
     infinite are ignored. Any other such element in `got` makes the error infinite.
     """
     finite = np.isfinite(expected)
-    got = got[finite].astype(np.float64)
-    expected = expected[finite].astype(np.float64)
+    got, expected = got[finite].astype(np.float64), expected[finite].astype(np.float64)
     if not np.isfinite(got).all():
         return math.inf
     if not expected.size:  # before version 2.3, NumPy has no maximum norm of an empty array
@@ -111,11 +103,10 @@ class _Case:
         self._arrays: list[Array] = []
 
     def array(self, values: tuple[int, ...] | np.ndarray) -> Array:
-        """Upload `values` to a new device array. If `values` is a shape, the array is random."""
+        """Return an array with the given values, or with normally distributed ones of a shape."""
         if isinstance(values, tuple):
             values = self._rng.standard_normal(values, np.float32) / 2
-        array = self.engine.empty(values.shape, values.dtype.type)
-        self._arrays.append(array)
+        self._arrays.append(array := self.engine.empty(values.shape, values.dtype.type))
         self.engine.upload(array, values)
         self.engine.wait()
         return array
@@ -128,7 +119,7 @@ class _Case:
         return self.engine.empty(shape)
 
     def call(self, function: Callable[..., object], *arguments: Any, **options: Any) -> None:
-        """Call an operation, after converting its shape and NumPy arguments to device arrays."""
+        """Call an operation with an `array` in place of each shape and each NumPy array."""
 
         def convert(one: Any) -> Any:
             if isinstance(one, list):
@@ -149,10 +140,7 @@ Check = Callable[[_Case], None]
 
 
 def _call(function: Callable[..., object], *arguments: Any, **options: Any) -> dict[str, Check]:
-    """Return an entry of `CHECKS` that calls one operation, and is named after it.
-
-    `_Case.call` describes the arguments.
-    """
+    """Return the check that calls one operation, by that operation's name; see `_Case.call`."""
     return {function.__name__: lambda case: case.call(function, *arguments, **options)}
 
 
@@ -165,12 +153,9 @@ def _matmul(layout: GemmLayout, shape: tuple[int, int, int], case: _Case) -> Non
 
 
 def _convolution(channels: int, case: _Case) -> None:
-    window = SlidingWindow((3, 3), padding=(1, 1))
-    filters = 2 * channels
-    engine = case.engine
+    window, filters, engine = Window((3, 3), padding=(1, 1)), 2 * channels, case.engine
     shapes = (BATCH, channels, 13, 11), (filters, channels, 3, 3), (BATCH, filters, 13, 11)
-    x, weights, out = case.arrays(*shapes)
-    grad_x, grad_weights, grad_out = case.arrays(*shapes)
+    (x, weights, out), (grad_x, grad_weights, grad_out) = case.arrays(*shapes), case.arrays(*shapes)
     engine.convolve(x, weights, out, window, Epilogue(case.array((filters,)), "relu"))
     engine.convolve_backward_data(grad_out, weights, grad_x, window)
     grad_bias = case.array((filters,))
@@ -178,8 +163,7 @@ def _convolution(channels: int, case: _Case) -> None:
 
 
 def _grouped_convolution(case: _Case) -> None:
-    weights = (4, 3, 3, 3)
-    out = (BATCH, 4, *POSITIONS)
+    weights, out = (4, 3, 3, 3), (BATCH, 4, *POSITIONS)
     case.call(grouped_convolution.grouped_convolve, IMAGES, weights, (4,), out, WINDOW)
     case.call(grouped_convolution.grouped_convolve_backward_data, out, weights, IMAGES, WINDOW)
     case.call(grouped_convolution.grouped_convolve_backward_filter, IMAGES, out, weights, WINDOW)
@@ -201,8 +185,7 @@ def _loss(loss: losses.Loss, case: _Case) -> None:
 
 
 def _batch_norm(shape: tuple[int, ...], case: _Case) -> None:
-    channels = shape[1:2]
-    work = case.scratch(2, *shape[:2])
+    channels, work = shape[1:2], case.scratch(2, *shape[:2])
     x, gain, moments = case.arrays(shape, channels, (2, *channels))
     running = PROBABILITIES[:2, : shape[1]].copy()
     case.call(batch_norm.batch_norm, x, gain, channels, shape, moments, work)
@@ -230,8 +213,7 @@ def _attention(case: _Case) -> None:
 def _lstm(units: int, case: _Case) -> None:
     shapes = (COLUMNS, 4 * units), (units, 4 * units), (4 * units,)
     weights, gradients = (lstm.LstmWeights(*case.arrays(*shapes)) for _ in range(2))
-    x = case.array((BATCH, STEPS, COLUMNS))
-    out = (BATCH, STEPS, units)
+    x, out = case.array((BATCH, STEPS, COLUMNS)), (BATCH, STEPS, units)
     saved = case.scratch(lstm.lstm_saved_size(BATCH, STEPS, units))
     work = case.scratch(lstm.lstm_workspace_size(BATCH, units))
     case.call(lstm.lstm, weights, x, out, saved, work)
@@ -240,11 +222,9 @@ def _lstm(units: int, case: _Case) -> None:
 
 
 def _recurrent(cell: recurrent.Cell, case: _Case) -> None:
-    units = 7
-    x = (BATCH, STEPS, COLUMNS)
+    units, x = 7, (BATCH, STEPS, COLUMNS)
     weights, gradients = (case.arrays(*cell.weight_shapes(COLUMNS, units)) for _ in range(2))
-    saved = case.scratch(cell.saved_size(*x, units))
-    out = (BATCH, STEPS, units)
+    saved, out = case.scratch(cell.saved_size(*x, units)), (BATCH, STEPS, units)
     work = case.scratch(recurrent.recurrent_workspace_size(BATCH, STEPS, units))
     case.call(recurrent.recurrent, cell, weights, x, out, saved, work)
     backward = partial(recurrent.recurrent_gradient, grad_input=case.array(x))
@@ -252,12 +232,9 @@ def _recurrent(cell: recurrent.Cell, case: _Case) -> None:
 
 
 def _sparse(case: _Case) -> None:
-    indptr = np.array([0, 3, 3, 30, 31, ROWS], np.int32)
-    used = np.array([COLUMNS], np.int32)
+    indptr, used = np.array([0, 3, 3, 30, 31, ROWS], np.int32), np.array([COLUMNS], np.int32)
     bags = sparse.Bags(*case.arrays(indptr, LABELS, (ROWS,), used))
-    spec = sparse.BagSpec(2, 3)
-    out = (BATCH, 2)
-    vectors = (BATCH, STEPS, 2, 3)
+    spec, out, vectors = sparse.BagSpec(2, 3), (BATCH, 2), (BATCH, STEPS, 2, 3)
     table, sums = case.arrays((COLUMNS, spec.columns), (BATCH, 6))
     case.call(sparse.embedding_bag, spec, bags, table, out, bias=case.array((2,)), sums=sums)
     gradients = {"grad_bias": case.array((2,)), "sums": sums}
@@ -289,10 +266,8 @@ def _codec(name: CodecName, case: _Case) -> None:
         case.array(np.frombuffer(content, np.uint8).astype(np.float32))
 
 
-_SILU = nonlinearities.Nonlinearity("silu")
-_VIEW = strided.View((COLUMNS, ROWS), (1, COLUMNS))
-_IDS = LABELS.astype(np.float32)
-_BITS = (PROBABILITIES > 1 / COLUMNS).astype(np.float32)
+_SILU, _VIEW = nonlinearities.Nonlinearity("silu"), strided.View((COLUMNS, ROWS), (1, COLUMNS))
+_IDS, _BITS = LABELS.astype(np.float32), (PROBABILITIES > 1 / COLUMNS).astype(np.float32)
 _LOSSES = [one for one in vars(losses).values() if isinstance(one, losses.Loss)]
 
 BASIC_CHECKS = (

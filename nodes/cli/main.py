@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from paramserver.cli import Command, CommandGroup, add_version_option, run_app
+from paramserver.cli import Command, Group, add_version_option, run_app
 
 RUNS = {
     "list": Command("nodes.cli.runs.listing:list_runs", "List your runs, or those of a cluster."),
@@ -15,7 +15,6 @@ RUNS = {
     "remove-host": Command("nodes.cli.runs.hosts:remove", "Take a machine out of a run over SSH."),
     "versions": Command("nodes.cli.runs.versions:versions", "List the versions of a follow run."),
     "rollback": Command("nodes.cli.runs.versions:rollback", "Return a follow run to a version."),
-    "review": Command("nodes.cli.runs.versions:review", "Accept or exclude held files."),
     "export": Command("nodes.cli.runs.files:export", "Write the model of a checkpoint."),
     "download": Command("nodes.cli.runs.files:download", "Copy a detached run to this machine."),
     "upload": Command("nodes.cli.runs.files:upload", "Copy a run to an object store."),
@@ -32,14 +31,14 @@ STORAGE = {
         "paramserver.cli.storage:rollback", "Give up a damaged checkpoint of a table."
     ),
 }
-COMMANDS: dict[str, dict[str, Command | CommandGroup]] = {
+COMMANDS: dict[str, dict[str, Command | Group]] = {
     "Train": {
         "train": Command("nodes.cli.train:train", "Train a model, or resume a run."),
         "run": Command(
             "nodes.cli.run:run", "Train with a PyTorch or JAX script.", takes_script=True
         ),
         "search": Command("nodes.cli.search:search", "Search for the best hyperparameters."),
-        "runs": CommandGroup(
+        "runs": Group(
             "List, follow, control, copy and delete runs.", {"Commands": RUNS}, default="list"
         ),
     },
@@ -70,20 +69,20 @@ COMMANDS: dict[str, dict[str, Command | CommandGroup]] = {
             "paramserver.cli.status:status", "Show the cluster's health, peers and runs."
         ),
         "tables": Command("paramserver.cli.tables:tables", "List or drop parameter tables."),
-        "storage": CommandGroup("Manage the storage of checkpoints.", {"Commands": STORAGE}),
+        "storage": Group("Manage the storage of checkpoints.", {"Commands": STORAGE}),
         "credential": Command(
             "paramserver.cli.credential:credential", "Issue a credential for readers or writers."
         ),
         "drain": Command("paramserver.cli.drain:drain", "Empty a peer, so that it can be stopped."),
     },
     "Diagnose": {
-        "config": CommandGroup("Validate or print a configuration.", {"Commands": CONFIG}),
+        "config": Group("Validate or print a configuration.", {"Commands": CONFIG}),
         "doctor": Command(
             "paramserver.cli.doctor:doctor", "Check this machine, or its links to a cluster."
         ),
     },
 }
-PARAMSERVER = CommandGroup(
+PARAMSERVER = Group(
     "Train neural networks on one machine or on a cluster.\n\n"
     "To train a small example in a few seconds, run `paramserver train digits`.",
     COMMANDS,

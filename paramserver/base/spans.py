@@ -18,8 +18,7 @@ class Span:
 
     def edges(self, parts: int) -> list[int]:
         """Return the ``parts + 1`` boundaries of the spans that `split` returns."""
-        start = self.start
-        length = len(self)
+        start, length = self.start, len(self)
         return [start + length * part // parts for part in range(parts + 1)]
 
     def split(self, parts: int) -> tuple[Span, ...]:

@@ -64,7 +64,7 @@ class Command(NamedTuple):
         return typer.main.get_command(app)
 
 
-class CommandGroup(NamedTuple):
+class Group(NamedTuple):
     """An executable, or a command that has subcommands.
 
     Attributes:
@@ -74,11 +74,11 @@ class CommandGroup(NamedTuple):
     """
 
     summary: str
-    sections: Mapping[str, Mapping[str, Command | CommandGroup]]
+    sections: Mapping[str, Mapping[str, Command | Group]]
     default: str | None = None
 
     @property
-    def commands(self) -> dict[str, Command | CommandGroup]:
+    def commands(self) -> dict[str, Command | Group]:
         """The subcommands of all sections, by name."""
         return {name: one for section in self.sections.values() for name, one in section.items()}
 
@@ -149,7 +149,7 @@ class _Group(TyperGroup):
     Its help lists placeholder commands, which have only a name and a summary.
     """
 
-    def __init__(self, name: str, group: CommandGroup) -> None:
+    def __init__(self, name: str, group: Group) -> None:
         self._group = group
         super().__init__(
             name=name,
@@ -175,13 +175,12 @@ class _Group(TyperGroup):
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the subcommand's name, the loaded subcommand, and its arguments."""
-        name = args[0]
-        commands = self._group.commands
+        name, commands = args[0], self._group.commands
         if name not in commands:
             nested = [
                 f" (did you mean {word} {name}?)"
                 for word, one in commands.items()
-                if isinstance(one, CommandGroup) and name in one.commands
+                if isinstance(one, Group) and name in one.commands
             ]
             hint = nested[0] if nested else did_you_mean(name, [*commands])
             ctx.fail(f"unknown command {name!r}{hint}")
@@ -224,8 +223,7 @@ def _expand_option_groups(function: Callable[..., None]) -> Callable[..., None]:
     parameters: list[inspect.Parameter] = []
     groups = {}
     for parameter in inspect.signature(function, eval_str=True).parameters.values():
-        kind = parameter.annotation
-        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+        if isinstance(kind := parameter.annotation, type) and dataclasses.is_dataclass(kind):
             groups[parameter.name] = kind
             parameters += inspect.signature(kind, eval_str=True).parameters.values()
         else:

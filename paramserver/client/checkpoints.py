@@ -50,17 +50,12 @@ async def request_checkpoint(
         RequestFailed, NotReady: A shard did not respond.
         UnknownTable: The table was dropped or rolled back.
     """
-    name = router.table
-    timeout = router.timeout
-    ticket = None
-    retry = None
-    failures = 0
-    operation = object()
-    router.poller.start(operation)
+    name, timeout = router.table, router.timeout
+    ticket, retry, failures = None, None, 0
+    router.poller.start(operation := object())
     try:
         while not is_done():
-            entry = router.entry
-            groups = router.groups()
+            entry, groups = router.entry, router.groups()
             if entry.storage is None:
                 raise UserError(
                     f"cannot checkpoint table {name!r}: only tables that clients create on shards "
@@ -74,8 +69,7 @@ async def request_checkpoint(
             except StorageFailed:
                 raise
             except (RequestFailed, NotReady, Moved, UnknownTable, WrongAttempt) as error:
-                ticket = None
-                failures = failures + 1
+                ticket, failures = None, failures + 1
                 retry = retry or RetryState(router.source, Deadline(retry_for))
                 if await retry.backoff() or failures < MAX_TRIES or is_done():
                     continue
@@ -98,12 +92,8 @@ async def wait_until_loaded(router: Router) -> None:
         RequestFailed, NotReady: A primary did not respond, or loaded nothing, in time.
         UnknownTable: The table was dropped or rolled back.
     """
-    name = router.table
-    timeout = router.timeout
-    deadline = Deadline(timeout)
-    fewest = math.inf
-    furthest = 0
-    backoff = Backoff(factor=1.2)
+    name, timeout = router.table, router.timeout
+    deadline, fewest, furthest, backoff = Deadline(timeout), math.inf, 0, Backoff(factor=1.2)
     while True:
         replies = await router.send_to_all(
             lambda call: call.request(CountUnloaded(name, call.group.refs))
@@ -112,8 +102,7 @@ async def wait_until_loaded(router: Router) -> None:
             return
         progress = sum(reply.progress for reply in replies)
         if unloaded < fewest or progress != furthest:
-            fewest = min(fewest, unloaded)
-            furthest = progress
+            fewest, furthest = min(fewest, unloaded), progress
             deadline.restart()
         elif deadline.remaining <= 0:
             raise NotReady(

@@ -109,8 +109,7 @@ class PendingRequests:
             number = number % MAX_REQUEST_ID + 1
         self._number = number
         future: asyncio.Future[Any] = self._loop.create_future()
-        now = self._loop.time()
-        name = message.__name__
+        now, name = self._loop.time(), message.__name__
         deadline = now + timeout
         self._pending[number] = PendingRequest(
             future, into, on_progress, name, kinds, timeout, now, deadline, deadline

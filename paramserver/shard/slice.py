@@ -13,7 +13,7 @@ from paramserver.shard.dense.sums import StepSums
 from paramserver.shard.memory import ArrayPool, tracked_view
 from paramserver.shard.replication.messages import DedupEntry, RoundUpdate, StepUpdate
 from paramserver.shard.rows.partition import RowPartition, RowSnapshot
-from paramserver.shard.vectors.store import SliceVectors
+from paramserver.shard.vectors.store import Vectors
 
 RETAINED_STEPS = 2
 """The number of previous BSP steps whose weights each replica of a replicated slice keeps.
@@ -39,7 +39,7 @@ DEMOTED = -1
 No request may have this version, so the slice is not served.
 """
 _FOREVER = object()
-"""A placeholder for a view of the optimizer state that is never released; see `disown_state`."""
+"""Stands for a reader of the optimizer state that never lets go of it."""
 
 
 class Weights(NamedTuple):
@@ -124,13 +124,12 @@ class SliceState:
     """
 
     def __init__(self) -> None:
-        self.n = 0
-        self.step = 0
+        self.n = self.step = 0
         self.current: Weights | None = None
         self.previous: list[Weights] = []
         self.state: tuple[Floats, ...] = ()
         self.squares: tuple[float, ...] = ()
-        self.vectors = SliceVectors()
+        self.vectors = Vectors()
         self.rows: RowPartition | None = None
         self.last_update: LastUpdate | None = None
         self._state_views = set[object]()
@@ -146,16 +145,13 @@ class SliceState:
 
         The weights have had ``n`` updates, and are those from which BSP step ``step`` starts.
         """
-        self.n = n
-        self.step = step
-        self.current = Weights(arrays[0], n, step)
+        self.n, self.step, self.current = n, step, Weights(arrays[0], n, step)
         self.last_update = None
         self.replace_state(tuple(arrays[1:]))
 
     def replace_state(self, state: tuple[Floats, ...]) -> None:
         """Replace the optimizer state with the arrays ``state``, to which nothing else may refer."""
-        self.state = state
-        self._state_views = set()
+        self.state, self._state_views = state, set()
 
     def disown_state(self) -> None:
         """Mark the optimizer state as shared with another process, so that no update overwrites it."""
@@ -270,14 +266,12 @@ class Slice(SliceState):
 
         The backup must not be used afterward. A slice that already has weights keeps its own state.
         """
-        rows = self.rows
-        self.replicated = True
+        rows, self.replicated = self.rows, True
         if self.current is not None:
             assert backup.current is None
             return
         vars(self).update(vars(backup))
-        self.rows = backup.rows or rows
-        self.last_update = None
+        self.rows, self.last_update = backup.rows or rows, None
         if self.rows is not None and backup.current is not None:
             self.rows.restore(self.n)
             # A step is retained with its rows or not at all.
@@ -290,8 +284,7 @@ class Slice(SliceState):
         if self.has_steps:
             self.step += 1
         self.current = Weights(array, self.n, self.step)
-        self.bounded = bounded
-        self.last_update = None
+        self.bounded, self.last_update = bounded, None
         if self.has_steps:
             if self.sums.square is not None:
                 self.squares = (self.sums.square, *self.squares)[:RETAINED_STEPS]
@@ -323,10 +316,8 @@ class Slice(SliceState):
         """
         self.install(arrays, n, step)
         # Retained steps are identified by their age, so there must be no gap before the current one.
-        self.previous = []
-        self.squares = ()
-        self.committed = self.current
-        self.bounded = bounded
+        self.previous, self.squares = [], ()
+        self.committed, self.bounded = self.current, bounded
         for subscriber in self.on_publish:
             subscriber(self)
 

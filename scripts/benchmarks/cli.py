@@ -135,8 +135,7 @@ async def run_suite(
 ) -> None:
     """Run one suite, and report the circumstances that make its results less reliable."""
     load = await cpu_load(settings.cores)
-    notes = list(suite.notes)
-    caveats = []
+    notes, caveats = list(suite.notes), []
     if not settings.torch_compile:
         notes.append("torch.compile is skipped (--no-compile); it may be faster")
         caveats.append("no torch.compile")

@@ -35,8 +35,7 @@ async def run_candidate(address: str, name: str, log: TextIO, timeout: float) ->
 
 
 async def increment_counter(coordinator: Coordinator, name: str, log: TextIO) -> None:
-    began = time.monotonic()
-    term = coordinator.election.term
+    began, term = time.monotonic(), coordinator.election.term
     valid = term is not None and term.valid
     if term is None or not valid:
         return

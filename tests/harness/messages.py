@@ -51,8 +51,7 @@ def example_of(cls: type, **preferred: Any) -> Any:
 
 
 def _candidates(annotation: Any) -> list[Any]:
-    origin = get_origin(annotation)
-    inner = get_args(annotation)
+    origin, inner = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
         return _valid(annotation, _candidates(inner[0]))
     if origin is Literal:
@@ -70,8 +69,7 @@ def _candidates(annotation: Any) -> list[Any]:
 
 
 def _valid(annotation: Any, values: list[Any]) -> list[Any]:
-    adapter = TypeAdapter(list[annotation], config=registry.STRICT)
-    valid = []
+    adapter, valid = TypeAdapter(list[annotation], config=registry.STRICT), []
     for value in values:
         with contextlib.suppress(ValidationError):
             valid += adapter.validate_python([value])

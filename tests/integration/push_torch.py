@@ -9,8 +9,7 @@ from torch.nn.functional import cross_entropy
 
 import paramserver
 
-STEPS = 300
-BATCH = 64
+STEPS, BATCH = 300, 64
 
 
 def main(address):

@@ -7,9 +7,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import paramserver
 
-STEPS = 300
-BATCH = 8
-VOCABULARY = 16
+STEPS, BATCH, VOCABULARY = 300, 8, 16
 
 
 def main(address: str) -> None:

@@ -36,8 +36,7 @@ def build_lock(
     Raises:
         DeviceError: Another process held the lock for `BUILD_TIMEOUT`.
     """
-    key = cache_key(info, *sources)
-    directory = kernel_cache_directory()
+    key, directory = cache_key(info, *sources), kernel_cache_directory()
     done = directory / f"{key}.built"
     if done.exists():
         yield

@@ -12,7 +12,7 @@ from paramserver_kernels.opencl.convolution_layout import (
     ConvolutionKernels,
     ConvolutionLayout,
     LayoutCache,
-    ScratchBuffer,
+    Workspace,
 )
 
 GROUP_TILE = 64
@@ -28,8 +28,7 @@ class GpuConvolution(ConvolutionKernels):
 
     def __init__(self, device: DeviceContext) -> None:
         self._layouts = LayoutCache(device, 1)
-        self._x = ScratchBuffer(device)
-        self._partials = ScratchBuffer(device)
+        self._x, self._partials = Workspace(device), Workspace(device)
         types = (*_BUFFER * 4, None, None, *(np.int32,) * 23)
         texts = [
             define({"PASS": index}) + source("common.cl", "convolution_local.cl")
@@ -60,8 +59,7 @@ class GpuConvolution(ConvolutionKernels):
         m, n, total = sums
         *arrays, split_size = args
         layout, _, _ = self._layouts.get(shape)
-        oh, ow = shape.output_size
-        window = shape.window
+        (oh, ow), window = shape.output_size, shape.window
         grid = (-(-n // GROUP_TILE) * 16, -(-m // GROUP_TILE) * 16, -(-total // split_size))
         counts = (shape.batch, shape.channels, shape.filters, window.taps, oh * ow)
         sizes = (shape.channels * layout.plane, *shape.plane, oh, ow)

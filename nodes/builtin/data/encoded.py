@@ -22,10 +22,8 @@ KnownIds = Callable[[npt.NDArray[np.int64]], npt.NDArray[np.bool_]]
 
 
 MIN_ASSIGNED_CELLS = 1 << 13
-"""The fewest sparse entries for which indexed assignment is tried instead of `np.add.at`.
-
-`np.add.at` holds the GIL, which stalls training while another thread reads ahead. Assignment is
-correct only if no cell repeats, and checking that pays off only for many entries.
+"""`np.add.at` holds the GIL, which stalls training while another thread reads ahead. From this many
+entries on, it pays to check that no cell repeats, and then to assign them instead.
 """
 
 
@@ -55,8 +53,7 @@ class Sparse:
         length = 0
         if not isinstance(rows, slice) and self._common_length:
             length = self._common_length  # copy whole rows, instead of each entry
-            entries = rows
-            indptr = np.arange(0, len(rows) * length + 1, length)
+            entries, indptr = rows, np.arange(0, len(rows) * length + 1, length)
         else:
             entries, indptr = self._locate(rows)
 
@@ -75,8 +72,7 @@ class Sparse:
 
     def _locate(self, rows: Rows) -> tuple[Rows, npt.NDArray[np.int64]]:
         """Return the positions of the entries of ``rows``, and the `indptr` of those rows alone."""
-        starts = self.indptr[:-1][rows]
-        stops = self.indptr[1:][rows]
+        starts, stops = self.indptr[:-1][rows], self.indptr[1:][rows]
         lengths = stops - starts
         indptr = offsets(lengths)
         if isinstance(rows, slice) and rows.step in (None, 1):
@@ -159,8 +155,7 @@ class IdBatch:
             return parts[0]
         ids = np.concatenate([part.ids for part in parts])
         order = np.argsort(ids, kind="stable")  # which merges the sorted runs
-        first = np.ones(len(ids), np.bool_)
-        ids = ids[order]
+        ids, first = ids[order], np.ones(len(ids), np.bool_)
         np.not_equal(ids[1:], ids[:-1], out=first[1:])
         position = np.empty(len(ids), np.int32)
         position[order] = np.cumsum(first, dtype=np.int32) - 1
@@ -229,8 +224,7 @@ class Encoded:
         Returns:
             float32 [rows, width].
         """
-        rows, first = self.dense.shape
-        width = self.width
+        (rows, first), width = self.dense.shape, self.width
         if out is None:
             out = np.empty((rows, width), np.float32)
         dense = out if first == width else out[:, :first]
@@ -240,8 +234,7 @@ class Encoded:
         if self.sparse is not None and self.sparse.width:
             assert out.flags.c_contiguous  # or `reshape` would copy
             out[:, first:] = 0
-            starts = np.arange(first, rows * width, width)
-            indptr = self.sparse.indptr
+            starts, indptr = np.arange(first, rows * width, width), self.sparse.indptr
             cells = starts.repeat(indptr[1:] - indptr[:-1]) + self.sparse.indices
             if len(cells) >= MIN_ASSIGNED_CELLS and (cells[1:] > cells[:-1]).all():
                 out.reshape(-1)[cells] = self.sparse.values

@@ -53,10 +53,8 @@ def warm_start(
         ModelError: The file is unreadable, no tensor matches, or a matching tensor is not finite.
     """
     file = _open(path)
-    pretrained = describe_pretrained(file)
-    base = pretrained.schema if pretrained else None
-    classes = schema.labels
-    features = _match_features(model, path, base, schema)
+    base = pretrained.schema if (pretrained := describe_pretrained(file)) else None
+    classes, features = schema.labels, _match_features(model, path, base, schema)
     known = _class_indices(base, schema)
     reconstructs = bool(features and pretrained and (pretrained.keys or {}).get("reconstruct"))
     reconstructs &= (schema.task, schema.outputs) == ("regression", schema.features)
@@ -84,12 +82,10 @@ def warm_start(
                 order = features[tensor.name][0]
                 values = np.where(order[:, None] >= 0, values[order], np.float32(0))
             target = weights[tensor.span].reshape(tensor.shape)
-            axis = axes.get(tensor.name, -1)
-            if axis < 0:
+            if (axis := axes.get(tensor.name, -1)) < 0:
                 target[...] = values
                 continue
-            target = np.moveaxis(target, axis, 0)
-            values = np.moveaxis(values, axis, 0)
+            target, values = np.moveaxis(target, axis, 0), np.moveaxis(values, axis, 0)
             if reconstructs:
                 target[...] = 0.0
             elif model.positions == 1:  # the logits of a multi-label model are independent
@@ -202,8 +198,7 @@ def _match_features(
     """
     if base is None or base.tabular is None or schema.tabular is None:
         return {}
-    old = _feature_names(base)
-    new = _feature_names(schema)
+    old, new = _feature_names(base), _feature_names(schema)
     if old == new:
         return {}
     index = {name: row for row, name in enumerate(old)}
@@ -214,14 +209,12 @@ def _match_features(
     for name in (name for name in new if name not in index):
         index[name] = next((row for start, row in others.items() if name.startswith(start)), -1)
     rows = np.array([index[name] for name in new], np.intp)
-    shared = (rows >= 0).any()
-    matches = {}
+    shared, matches = (rows >= 0).any(), {}
     for vertex, tensors in zip(model.vertices, model.vertex_tensors, strict=False):
         if all(source.vertex != INPUT_VERTEX for source in vertex.sources):
             continue
         # A time-distributed layer is narrower than the input, and so has no row for each feature.
-        layer = unwrap(vertex.layer)
-        if isinstance(layer, Dense) and layer.width == model.inputs:
+        if isinstance(layer := unwrap(vertex.layer), Dense) and layer.width == model.inputs:
             # If no feature is shared, a width of -1 matches no tensor, so the layer keeps its random
             # initial weights.
             matches[tensors[0].name] = rows, len(old) if shared else -1
@@ -250,7 +243,7 @@ def _moved_fields(model: Model, base: Schema | None, schema: Schema) -> list[str
 
 
 def _class_indices(base: Schema | None, schema: Schema) -> dict[str, int]:
-    """Map the pretrained model's class names to indices. An empty result means matching by position.
+    """Return the index of each class of the file's model by name, or nothing to match by position.
 
     Classes are matched by position if the file was written by another program, or if only one side has
     names for them.
@@ -267,8 +260,7 @@ def _class_axes(model: Model) -> dict[str, int]:
     """Find the tensors that have one entry per class, and return their class axis by tensor name."""
     axes: dict[str, int] = {}
     for index, vertex in enumerate(model.vertices):
-        tensors = model.vertex_tensors[index]
-        layer = unwrap(vertex.layer)
+        tensors, layer = model.vertex_tensors[index], unwrap(vertex.layer)
         if isinstance(layer, Dense) and index in model.output_vertices:
             axes |= {tensor.name: len(tensor.shape) - 1 for tensor in tensors}
         elif isinstance(layer, DenseEmbedding) and model.positions > 1:

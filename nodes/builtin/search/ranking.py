@@ -38,8 +38,7 @@ def check_metric(metric: str, dataset: Dataset) -> None:
     """Raise `UserError` unless ``metric`` is defined on the dataset's validation rows."""
     if metric == "loss" or (metric == "accuracy" and dataset.task == "classification"):
         return
-    defined = scalar_metrics(evaluate_validation(dataset, None))
-    if metric not in defined:
+    if metric not in (defined := scalar_metrics(evaluate_validation(dataset, None))):
         raise UserError(
             f"--metric {metric}: not defined for the validation rows of this {dataset.task} task: "
             f"use one of {', '.join(defined)}"
@@ -57,8 +56,7 @@ def find_idle_keys(trials: Iterable[Trial], keys: Iterable[str]) -> list[str]:
     Only trials that are equal in all other keys are compared, so a search that varies several keys at
     random usually allows no conclusion.
     """
-    done = [trial for trial in trials if trial.status == "done"]
-    lines = []
+    done, lines = [trial for trial in trials if trial.status == "done"], []
     for key in keys:
         groups: dict[str, list[Trial]] = {}
         for trial in done:

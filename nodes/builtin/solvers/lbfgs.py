@@ -91,8 +91,7 @@ class Lbfgs:
 
     def accept(self, step: AcceptedStep, products: Mapping[Pair, float]) -> None:
         """Store the step's correction pair, unless its curvature is too small."""
-        before = step.before
-        after = step.after
+        before, after = step.before, step.after
         new = _CorrectionPair(
             f"{after.position}-{before.position}", f"{after.gradient}-{before.gradient}"
         )

@@ -97,6 +97,5 @@ class SparseModelCompute(ModelCompute):
     def _examples(self, split: Split | Literal["train"], epoch: int, span: Span) -> Examples:
         assert self._gathered is not None
         (_, _, first, _), x, y, w, _ = self._gathered
-        start = span.start - first
-        stop = span.stop - first
+        start, stop = span.start - first, span.stop - first
         return x[start:stop], y[start:stop], w[start:stop], self._sparse.select(start, stop)

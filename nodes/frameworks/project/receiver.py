@@ -20,9 +20,9 @@ from pathlib import Path
 
 from nodes.frameworks.project.destination import Destination
 from nodes.frameworks.project.manifest import (
+    Document,
     FileChanges,
     FileVersion,
-    ProjectDocument,
     ProjectManifest,
     Stamp,
     blob_sizes,
@@ -35,16 +35,16 @@ from nodes.run import Cache
 from paramserver.base import gather_or_cancel, write_atomic
 from paramserver.errors import BlobUnavailable, StorageFailed, UserError
 from paramserver.training import MAX_REQUESTS, RETURNED_PREFIX
-from paramserver.training.detached.messages import FilePart
+from paramserver.training.detached.messages import Part
 
 MANIFEST_FILE = "project.json"
 STATE_FILE = "received.json"
 BLOBS_FOLDER = "blobs"
 
-ReadPart = Callable[[FilePart], Awaitable[bytes | bytearray]]
+ReadPart = Callable[[Part], Awaitable[bytes | bytearray]]
 
 
-class _State(ProjectDocument):
+class _State(Document):
     """What a receiver keeps between commands.
 
     Attributes:
@@ -89,9 +89,7 @@ class FileReceiver:
         self._store = BlobStore(
             private / BLOBS_FOLDER
         )  # with the downloaded parts, and their blobs
-        self._listing: Sequence[FilePart] | None = (
-            None  # None unless the state is loaded and applied
-        )
+        self._listing: Sequence[Part] | None = None  # None unless the state is loaded and applied
         self._manifest: ProjectManifest
         self._state: _State
         self._destination: Destination
@@ -104,7 +102,7 @@ class FileReceiver:
                 "it, and attach again"
             )
 
-    async def receive(self, files: Mapping[str, Sequence[FilePart]], read: ReadPart) -> None:
+    async def receive(self, files: Mapping[str, Sequence[Part]], read: ReadPart) -> None:
         """Bring the project up to date with the run's stored ``files``, whose parts ``read`` fetches.
 
         Raises:
@@ -127,10 +125,7 @@ class FileReceiver:
         self._listing = listing
 
     def finish(self) -> None:
-        """Write any returned files again that have since been displaced, and list them. This blocks.
-
-        It is the last chance to do so, because the stored run is deleted next.
-        """
+        """Restore and report the run's files, because all other copies are now deleted. This blocks."""
         if self._listing is not None:
             self._destination.apply(self._displaced(self._state), self._store)
             self._destination.report()
@@ -157,14 +152,14 @@ class FileReceiver:
         return {path: state.applied[path] for path in paths if state.applied.get(path) is not None}
 
     def _was_written(self, path: str, version: FileVersion, started_ns: int) -> bool:
-        """Return True if ``path`` was written during the run, and is ``version`` or a prefix of it."""
+        """Return True if a file has got this version during the run, or the start of it."""
         if not os.path.isfile(path) or os.stat(path).st_ctime_ns < started_ns:
             return False
         with open(path, "rb") as file:
             blobs = map(self._store.read, version.blobs)
             return all(blob.startswith(file.read(len(blob))) for blob in blobs) and not file.read(1)
 
-    async def _update(self, files: Mapping[str, Sequence[FilePart]], read: ReadPart) -> None:
+    async def _update(self, files: Mapping[str, Sequence[Part]], read: ReadPart) -> None:
         def content(name: str) -> bytes:
             return b"".join(self._store.read(part.digest) for part in files.get(name, ()))
 
@@ -196,7 +191,7 @@ class FileReceiver:
 
         await _to_the_end(apply)
 
-    async def _fetch(self, parts: Iterable[FilePart], read: ReadPart) -> None:
+    async def _fetch(self, parts: Iterable[Part], read: ReadPart) -> None:
         missing = (part for part in parts if self._store.missing({part.digest: part.size}))
 
         async def fetch() -> None:

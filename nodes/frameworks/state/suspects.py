@@ -52,8 +52,7 @@ def fingerprints(state: ScriptState) -> dict[str, int]:
     A local variable has a name such as "train.iteration". The attributes of the user's own objects
     count as variables too. The objects and tensors that ``state`` saves are left out.
     """
-    reader = _Reader(state)
-    found = {}
+    reader, found = _Reader(state), {}
     for name, value in _variables():
         # The script's own code runs in here, as in a lazy module, and may raise anything.
         with contextlib.suppress(Exception):
@@ -143,8 +142,7 @@ class _Reader:
     """Reads a bounded part of any value."""
 
     def __init__(self, state: ScriptState) -> None:
-        self._framework = state.framework
-        self._tensors = state.tensor_addresses()
+        self._framework, self._tensors = state.framework, state.tensor_addresses()
         self._registered = {id(one) for one in state.registered()}
 
     def parts(self, value: Any) -> list[tuple[str, Any]]:
@@ -167,8 +165,7 @@ class _Reader:
         return xxhash.xxh32_intdigest(repr(list(pieces)).encode(errors="replace"))
 
     def _read(self, value: Any, depth: int) -> Iterator[object]:
-        framework = self._framework
-        cls = type(value)
+        framework, cls = self._framework, type(value)
         if id(value) in self._registered or depth > MAX_DEPTH:
             yield None
         elif cls is float and abs(value - time.time()) < _YEAR:
@@ -192,7 +189,7 @@ class _Reader:
 
 
 def _belongs_to_loop(value: Any) -> bool:
-    """Return True for a ``Run``, a ``FrameworkBackend`` and the like, even of a user's subclass."""
+    """Return True for a ``Run``, a ``Backend`` and the like, even of the user's own subclass."""
     return any(base.__module__.startswith("nodes.frameworks.loop.") for base in type(value).__mro__)
 
 

@@ -75,8 +75,7 @@ class Attributes:
         self, owner: object, ignored: Collection[str] = (), max_bytes: int = MAX_ATTRIBUTE_BYTES
     ) -> None:
         self._max_bytes = max_bytes
-        self.owner = owner
-        self._ignored = ignored
+        self.owner, self._ignored = owner, ignored
         self._initial: dict[str, tuple[int, int | None]] | None = None  # identities and hashes
         self._initial_scalars: dict[str, Any] = {}
         self._samples: dict[str, set[tuple[str, int]]] = {}

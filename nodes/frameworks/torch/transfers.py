@@ -26,10 +26,7 @@ _ASYNCHRONOUS = ("cuda", "xpu")
 
 
 class _Copy(NamedTuple):
-    """An unfinished copy of a slice from the device, through ``pinned`` memory, to ``target``.
-
-    ``on_arrival`` is set for a tensor's last slice, and is called once that has been copied.
-    """
+    """A slice on its way to ``target``. The last slice of a tensor has ``on_arrival``."""
 
     event: Any
     pinned: Any
@@ -64,7 +61,7 @@ class HostTransfers:
             self._copying_bytes += target.nbytes
 
     def finish(self, leaving: int = 0) -> None:
-        """Complete the finished downloads, and wait until at most ``leaving`` bytes are in flight."""
+        """Deliver what has arrived, and wait until at most ``leaving`` bytes are on their way."""
         while self._copies and (self._copying_bytes > leaving or self._copies[0].event.query()):
             copy = self._copies.popleft()
             self._copying_bytes -= copy.target.nbytes
@@ -74,7 +71,7 @@ class HostTransfers:
                 copy.on_arrival()
 
     def upload(self, array: Any, device: Any) -> Any:
-        """Copy an array or a tensor to ``device``, asynchronously if enough pinned memory is left."""
+        """Return `Elements` or a tensor on a device. The transfer overlaps with pinning the next."""
         tensor = torch.from_numpy(array) if isinstance(array, np.ndarray) else array
         if tensor.dtype == torch.uint16:
             tensor = tensor.view(torch.bfloat16)

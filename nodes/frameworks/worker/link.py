@@ -45,8 +45,7 @@ class DriverConnection:
             TryAgain: The driver has exited, or was unreachable for ``cluster.recovery_timeout``.
         """
         loop = asyncio.get_running_loop()
-        cluster = self.cluster
-        backoff = Backoff()
+        cluster, backoff = self.cluster, Backoff()
         started = loop.time()
         clock = PauseAwareClock(started, 2 * cluster.timeout)
         while True:
@@ -100,8 +99,7 @@ class DriverLink:
         """
         peer = self.peer
         cluster = self._cluster
-        deadline = self._loop.time() + cluster.timeout
-        problem = ""
+        deadline, problem = self._loop.time() + cluster.timeout, ""
         while True:
             for member in [m for m in peer.coordinator.members.current.values() if m.driver]:
                 # A driver that hosts the coordinator may advertise an address of another network.

@@ -75,8 +75,7 @@ class Primaries:
         """
 
         async def reserve(primary: Member) -> None:
-            message = ReserveBuffers(self._name)
-            left = self.entry.slices + 1
+            message, left = ReserveBuffers(self._name), self.entry.slices + 1
             while left:
                 reply = await self._pool.request(primary.address, message, timeout=self._timeout)
                 left = reply.slices if reply.slices < left else 0

@@ -206,14 +206,11 @@ class Documents:
         try:
             content = self._reader.decode(data)
             check_version(content)
-            value = content["value"]
-            request = str(content["request"])
+            value, request = content["value"], str(content["request"])
         except InvalidDocument as error:
-            value = InvalidDocument(str(error))
-            request = ""
+            value, request = InvalidDocument(str(error)), ""
         except KeyError as error:
-            value = InvalidDocument(f"missing key {error}")
-            request = ""
+            value, request = InvalidDocument(f"missing key {error}"), ""
         return Document(value, stat.version, request, stat.mzxid)
 
     async def _find_outcome(

@@ -27,7 +27,6 @@ from paramserver.base import (
 )
 from paramserver.cluster import Coordinator, FailureDetector, Leader, MapView, MemberInfo
 from paramserver.cluster.messages import (
-    PROBLEM_KINDS,
     GetHealth,
     GetHealthReply,
     LinkUsage,
@@ -126,15 +125,13 @@ class HealthMonitor:
         known: dict[str, RunCheckpoint | None] = dict(self._published.checkpoints)
         for report in reports:
             known |= report.checkpoints
-        found = {name: known.get(name) for name in runs}
-        return {name: one for name, one in found.items() if one is not None}
+        return {name: one for name in runs if (one := known.get(name)) is not None}
 
     def _coordination_problems(self) -> list[Problem]:
         coordinator = self._coordinator
         if coordinator is None:
             return []
-        own = coordinator.members.own_info
-        if coordinator.refusal is not None and own is not None:
+        if coordinator.refusal is not None and (own := coordinator.members.own_info) is not None:
             return [_refused(own, coordinator.refusal)]
         if coordinator.state != "connected":
             text = f"the coordinator is {coordinator.state}: using the last known cluster map"
@@ -175,9 +172,7 @@ class HealthMonitor:
                 self._published = HealthReport()
 
     def _refresh(self, coordinator: Coordinator) -> None:
-        problems = self._stopped_tables()
-        previous = self._checkpoints
-        self._checkpoints = {}
+        problems, previous, self._checkpoints = self._stopped_tables(), self._checkpoints, {}
         problems += [problem for source in self.sources for problem in source()]
         for run in self.runs.served_documents():
             key = run["run"], run["attempt"], run["checkpoint"]["number"]
@@ -185,8 +180,7 @@ class HealthMonitor:
                 self._checkpoints[key] = None
                 problems += _follow_problems(run["run"], run["follow"])
                 continue
-            directory = run["checkpoint"]["directory"]
-            error = run["checkpoint"]["error"]
+            directory, error = run["checkpoint"]["directory"], run["checkpoint"]["error"]
             # Computed once per checkpoint, so that the report changes only when there is news.
             self._checkpoints[key] = previous.get(key) or RunCheckpoint(
                 time=time.time() - checkpoint_age(run), saved=directory is not None
@@ -213,8 +207,7 @@ class HealthMonitor:
             self._leaderless_since = self.clock()
 
     def _own_rows(self) -> ShardRows | None:
-        memory = self.store.memory
-        cluster_map = self.view.map
+        memory, cluster_map = self.store.memory, self.view.map
         if not any(
             member.id == self.me
             for name, entry in cluster_map.tables.items()
@@ -262,16 +255,13 @@ class HealthMonitor:
 
         The method keeps the report up to date until it is cancelled.
         """
-        tracker = HealthTracker()
-        elected = self.clock()
+        tracker, elected = HealthTracker(), self.clock()
         rows_due = elected
         while True:
             await asyncio.sleep(POLL_INTERVAL)
-            view = leader.last_view
-            now = self.clock()
+            view, now = leader.last_view, self.clock()
             if view is None or not leader.leads:
-                tracker = HealthTracker()
-                elected = now
+                tracker, elected = HealthTracker(), now
                 continue
             reports = {peer.name: reply.health for peer, reply in detector.replies.items()}
             reports[self.me.name] = self.own
@@ -306,14 +296,11 @@ def _follow_problems(run: str, follow: FollowDocument) -> list[Problem]:
         text = f"run {run}: no new version until this is fixed: {follow['error']}"
         problems.append(_problem("follow_stalled", text))
     if follow["quarantined"]:
-        files = pluralize(follow["quarantined"], "file")
-        last = follow["last_quarantined"]
+        files, last = pluralize(follow["quarantined"], "file"), follow["last_quarantined"]
         problems.append(
             _problem("bad_input", f"run {run}: {files} quarantined, most recently {last}")
         )
-    warnings = follow["warnings"]
-    kinds = [kind for kind in PROBLEM_KINDS if kind in warnings]
-    return problems + [_problem(kind, f"run {run}: {warnings[kind]}") for kind in kinds]
+    return problems
 
 
 def _problem(kind: ProblemKind, message: str) -> Problem:

@@ -65,9 +65,7 @@ class Gateway:
     def __init__(
         self, secret: ClusterSecret, locate: Callable[[str], Awaitable[str | None]], timeout: float
     ) -> None:
-        self._secret = secret
-        self._locate = locate
-        self._timeout = timeout
+        self._secret, self._locate, self._timeout = secret, locate, timeout
         self._clients: dict[asyncio.Task[None], socket.socket] = {}
 
     def accept(self, request: Forward, client: socket.socket) -> None:
@@ -159,9 +157,7 @@ async def _open_streams(
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Copy bytes until either end closes, and then raise `EOFError` or `OSError`."""
-    while chunk := await reader.read(CHUNK_SIZE):
-        if writer.is_closing():
-            break
+    while (chunk := await reader.read(CHUNK_SIZE)) and not writer.is_closing():
         writer.write(chunk)
         if writer.transport.get_write_buffer_size():
             async with asyncio.timeout(STALL_TIMEOUT):
@@ -181,8 +177,7 @@ class Routes:
     """
 
     def __init__(self, secret: ClusterSecret, tunnel: str | None = None) -> None:
-        self._secret = secret
-        self._tunnel = tunnel
+        self._secret, self._tunnel = secret, tunnel
         self._was_direct: dict[str, bool] = {}
         self.gateway = tunnel
 
@@ -212,8 +207,7 @@ class Routes:
     async def _race(self, address: str, timeout: float) -> socket.socket:
         """Try both routes, as a firewall may drop packets silently, and take the first that works."""
         direct = asyncio.create_task(_connect_directly(address, timeout))
-        attempts = [direct]
-        winner = None
+        attempts, winner = [direct], None
         try:
             if address not in self._was_direct:
                 await asyncio.wait(attempts, timeout=min(HEAD_START, timeout / 2))

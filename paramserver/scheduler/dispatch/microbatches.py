@@ -16,19 +16,13 @@ from paramserver.scheduler.state.records import Worker
 from paramserver.scheduler.state.workers import Workers
 
 RESTART_SECONDS = 30.0
-"""Seconds that a missing worker has to return before the number of microbatches is reduced.
-
-A run waits only if all its workers have been on one host, with one kind of device.
-"""
+"""How long equal devices on one host keep their microbatches while a worker is missing."""
 
 
 def fit_microbatches(
     workers: Workers, sharing: Sequence[Worker], count: int, limit: int, examples: int, now: float
 ) -> int:
-    """Return the number of microbatches per step that suits the number of workers.
-
-    That is one for each worker. The current ``count`` is kept if it is fixed, if a missing worker may
-    soon return, or if the change would not help.
+    """Return one microbatch for each worker, unless the current ``count`` is to stay.
 
     Args:
         workers: The run's workers. This function updates their `Workers.too_few_since`.

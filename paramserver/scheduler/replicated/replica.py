@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from paramserver.base import LONG_POLL_FRACTION, ChainOwner, Clock, Notifier
 from paramserver.cluster import (
-    ChangeBatch,
+    Batch,
     LinkMonitor,
     MapView,
     Position,
@@ -86,10 +86,8 @@ class RunReplica:
         The result is True if the batch was acknowledged, False if sending failed, and None if there was
         no batch.
         """
-        spec = self.replicated.spec
-        replica = self.replicated.replica
-        batch = replica.next_batch(self._clock())
-        successor = replica.position.successor
+        spec, replica = self.replicated.spec, self.replicated.replica
+        batch, successor = replica.next_batch(self._clock()), replica.position.successor
         if batch is None or successor is None:
             return None
         body = self._encode(batch)  # before any await: the next command changes the run
@@ -104,7 +102,7 @@ class RunReplica:
         self.changes.notify()
         return True
 
-    def _encode(self, batch: ChangeBatch[LogEntry]) -> bytes:
+    def _encode(self, batch: Batch[LogEntry]) -> bytes:
         """Serialize a batch's commands, or a snapshot of the run for a joining replica."""
         if batch.prev_index is None:
             return self.replicated.snapshot()
@@ -112,9 +110,7 @@ class RunReplica:
 
     @handles(ReplicateCommands)
     async def _receive(self, request: Request[ReplicateCommands]) -> Response:
-        message = request.message
-        spec = self.replicated.spec
-        replica = self.replicated.replica
+        message, spec, replica = request.message, self.replicated.spec, self.replicated.replica
         if request.attempt != spec.attempt:
             raise WrongAttempt(
                 f"run {message.run} is at attempt {spec.attempt}, not {request.attempt}",
@@ -128,8 +124,7 @@ class RunReplica:
         encoded = () if message.prev_index is None else unpack(body, max_size=len(body))
         changes = tuple(map(LogEntry.decode, encoded))
         batch_seq = self.replicated.receive(
-            ChangeBatch(message.chain_version, 0, message.prev_index, message.last_index, changes),
-            body,
+            Batch(message.chain_version, 0, message.prev_index, message.last_index, changes), body
         )
 
         def is_acked() -> bool:

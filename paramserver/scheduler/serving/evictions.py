@@ -70,8 +70,7 @@ class Evictions:
 
     async def _evict(self, peer: PeerId) -> None:
         """Ask every primary to reject a worker, and confirm the eviction if all of them agree."""
-        spec = self.replicated.spec
-        cluster_map = self.view.map
+        spec, cluster_map = self.replicated.spec, self.view.map
         entry = cluster_map.tables.get(spec.table_name)
         if entry is None:
             return

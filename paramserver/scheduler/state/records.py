@@ -184,8 +184,7 @@ class Curve:
             self.points.append(CurvePoint(examples, learning_rate, MetricSums()))
             self.in_last = 0
         last = self.points[-1]
-        last.examples = examples
-        last.learning_rate = learning_rate
+        last.examples, last.learning_rate = examples, learning_rate
         if not result.by_name.keys() <= self.names:
             # Short names come first, so that "accuracy" is preferred to the accuracy of each class.
             new = sorted((name for name in result.by_name if name not in self.names), key=len)
@@ -316,10 +315,7 @@ class Worker:
 
     @property
     def is_tunneled(self) -> bool:
-        """True if the worker is behind a tunnel, and so accepts no connections.
-
-        Such a worker is probably a laptop, which makes a poor main worker.
-        """
+        """True if it accepts no connections. That suggests a laptop, which makes a poor main worker."""
         return is_tunneled(self.host)
 
     @property
@@ -335,16 +331,12 @@ class Worker:
 
     def mark_alive(self, now: float) -> None:
         """Record a message from the worker, which clears any suspicion."""
-        self.last_seen = now
-        self.disconnected_at = None
-        self.suspected = False
+        self.last_seen, self.disconnected_at, self.suspected = now, None, False
 
 
 @dataclass(slots=True)
 class Safeguard:
-    """The scheduler's request that the driver keep checkpoints safe from the loss of a lone host.
-
-    See `paramserver.scheduler.machine.safeguard`.
+    """What the driver has said about training on a single host; see `machine.safeguard`.
 
     Attributes:
         lone: The current question to the driver.
@@ -363,7 +355,7 @@ class Safeguard:
     obstacles: dict[str, tuple[str, float]] = field(default_factory=dict)
 
     def begin(self, lone: LoneHost | None) -> None:
-        """Start a request to the driver about the host ``lone``, or end the request if it is None."""
+        """Replace the question, and forget the last answer."""
         self.lone = lone
         self.place = None
         self.announced = None
@@ -392,6 +384,5 @@ class Checkpoints:
 
     def record(self, number: int, directory: str | None, error: str | None) -> None:
         """Record that checkpoint `number` was written to `directory` or failed with `error`."""
-        self.number = number
-        self.error = error
+        self.number, self.error = number, error
         self.directory = directory if directory is not None else self.directory

@@ -96,11 +96,8 @@ class PushHandlers(ShardHandlers):
         done: asyncio.Future[None],
     ) -> HandlerResult:
         # Raising the future's own error would form a reference cycle through this frame.
-        error = done.exception()
-        if isinstance(error, NonFinite):
-            raise self._rejection(str(error))
-        if isinstance(error, ParamserverError):
-            raise error.copy()
+        if isinstance(error := done.exception(), ParamserverError):
+            raise self._rejection(str(error)) if isinstance(error, NonFinite) else error.copy()
         return self._after_commit(
             request,
             push.table,

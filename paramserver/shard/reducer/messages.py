@@ -31,9 +31,7 @@ _Weight = Annotated[float, Field(ge=0, le=1e300)]
 
 
 class Weighting(NamedTuple):
-    """The weights of some microbatches in a step's weighted mean.
-
-    The step's gradient is the sum of all gradients, times ``unit``, divided by the sum of all weights.
+    """How some microbatches count in a step, whose gradient is its sum times ``unit`` over all weights.
 
     Attributes:
         unit: The weight at which a microbatch's loss is not scaled, or 0 if a loss is a sum.
@@ -157,8 +155,7 @@ def frame(items: Iterable[bytes]) -> bytes:
 
 def unframe(data: bytes) -> list[bytes]:
     """Return the byte strings that `frame` has joined."""
-    items = []
-    start = 0
+    items, start = [], 0
     while (first := start + _LENGTH.size) <= len(data):
         start = first + _LENGTH.unpack_from(data, start)[0]
         items.append(data[first:start])

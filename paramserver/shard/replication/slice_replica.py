@@ -30,8 +30,7 @@ class SliceReplica:
         self.index = index
         self.replica = Replica[Change](position)
         self.primary: Slice | None = None
-        self.backup = SliceState()
-        self.dedup = DedupLog()
+        self.backup, self.dedup = SliceState(), DedupLog()
         self.staged: IncomingRows | None = None
         """The rows that the predecessor has sent ahead of its next batch."""
 
@@ -54,9 +53,7 @@ class SliceReplica:
             body: The batch's payload arrays, which the backup keeps.
             states: The number of optimizer state arrays.
         """
-        backup = self.backup
-        arrays = body[: batch.arrays]
-        vectors = body[batch.arrays :]
+        backup, arrays, vectors = self.backup, body[: batch.arrays], body[batch.arrays :]
         if arrays:
             sent = enumerate(arrays[1 + states :], 1)
             previous = [Weights(array, batch.n - age, batch.step - age) for age, array in sent]
@@ -67,8 +64,7 @@ class SliceReplica:
                 if len(previous) < RETAINED_STEPS and own.step == batch.step - 1 - len(previous):
                     previous.append(own)
             backup.install(arrays[: 1 + states], batch.n, batch.step)
-            backup.previous = previous
-            backup.squares = batch.squares
+            backup.previous, backup.squares = previous, batch.squares
         if batch.prev_index is None:
             self.dedup = DedupLog()
         for entry in (*batch.dedup, *new_changes):
@@ -91,14 +87,11 @@ class SliceReplica:
         for entry in self.dedup.entries(0):
             dedup.apply_entry(entry, self.index)
         self.reset()
-        self.primary = slice_
-        slice_.retained_steps = retained_steps
+        self.primary, slice_.retained_steps = slice_, retained_steps
 
     def reset(self) -> None:
         """Discard the replica's data, because a snapshot is going to replace it."""
-        self.primary = None
-        self.backup = SliceState()
-        self.dedup = DedupLog()
+        self.primary, self.backup, self.dedup = None, SliceState(), DedupLog()
 
     def count_rows(self) -> None:
         """Mark a backup's rows as tentative if, and only if, the replica is still joining its chain.
@@ -110,8 +103,7 @@ class SliceReplica:
 
     def commit(self) -> None:
         """Make the newest weights visible to readers if all replicas have them."""
-        slice_ = self.primary
-        replica = self.replica
+        slice_, replica = self.primary, self.replica
         replicated = replica.commit_index == replica.last_index
         if slice_ is not None and slice_.current is not None and replicated:
             slice_.committed = slice_.current
@@ -123,8 +115,7 @@ class SliceReplica:
 
     def trim(self) -> None:
         """Free the latest update and the row logs once no reader or successor can need them."""
-        state = self.state
-        backlog = self.replica.backlog
+        state, backlog = self.state, self.replica.backlog
         if not backlog:
             state.last_update = None
         if state.rows is None:

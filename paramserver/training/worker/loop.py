@@ -32,7 +32,7 @@ from paramserver.shard import Shard
 from paramserver.training.blobs.client import BlobClient
 from paramserver.training.task import Compute, DeviceCompute
 from paramserver.training.worker.bsp.trainer import BspTrainer
-from paramserver.training.worker.compute_thread import ComputeThread, SparseExamples
+from paramserver.training.worker.compute_thread import ComputeThread, Examples
 from paramserver.training.worker.diloco import DilocoTrainer
 from paramserver.training.worker.prefetch import WeightPrefetcher
 from paramserver.training.worker.ranges import RangeTrainer
@@ -68,10 +68,7 @@ class RunWorker:
     shard: Shard | None
 
     def __post_init__(self) -> None:
-        spec = self.spec
-        reporter = self.reporter
-        table = self.table
-        compute = self.compute
+        spec, reporter, table, compute = self.spec, self.reporter, self.table, self.compute
         self._thread = ComputeThread(spec, compute, self.executor, reporter, table)
         wait_for_permit = self._wait_for_permit if spec.table.consistency == "ssp" else None
         self._stopwatch = Stopwatch(
@@ -117,8 +114,7 @@ class RunWorker:
             TryAgain: The scheduler was unreachable for ``recovery_timeout`` seconds.
             ParamserverError: A request failed permanently; the scheduler has been told.
         """
-        backoff = Backoff()
-        last_error = ""
+        backoff, last_error = Backoff(), ""
         while True:
             try:
                 return await self._work()
@@ -137,8 +133,7 @@ class RunWorker:
                         f"run {self.spec.name} was unreachable for "
                         f"{self.spec.recovery_timeout:g} s: {error}"
                     ) from error
-                delay = backoff.next()
-                await asyncio.sleep(delay)
+                await asyncio.sleep(delay := backoff.next())
                 if self.reporter.seconds_since_reply < 2 * delay:
                     backoff.reset()
                 self._prefetcher.invalidate()
@@ -226,10 +221,9 @@ class RunWorker:
         elif self._eval_pass != work.pass_id:
             await self._prefetcher.pull_latest()
         self._eval_pass = work.pass_id
-        span = Span(work.start, work.stop)
-        split = cast(Split, work.split)
+        span, split = Span(work.start, work.stop), cast(Split, work.split)
         try:
-            rows = await self._thread.pull_rows(SparseExamples(split, 0, span, work.step))
+            rows = await self._thread.pull_rows(Examples(split, 0, span, work.step))
             result = await self._thread.evaluate(self._prefetcher.weights(), span, split, rows)
         except StepPassed:
             return

@@ -54,8 +54,7 @@ def test_train_cases_name_their_batch_and_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PARAMSERVER_DATA", raising=False)
-    images = image_keys(tmp_path, quick=True)
-    sizes = []
+    images, sizes = image_keys(tmp_path, quick=True), []
     jobs = (
         Job("mnist", images),
         Job("lenet", images),
@@ -71,8 +70,7 @@ def test_train_cases_name_their_batch_and_size(
 
 def test_lan_ranks_get_equal_shares_of_the_batch(tmp_path: Path) -> None:
     images = image_keys(tmp_path, quick=True)
-    mlp = Job("mnist", images).with_keys(MLP)
-    text = text_keys(tmp_path)
+    mlp, text = Job("mnist", images).with_keys(MLP), text_keys(tmp_path)
     for scenario in scenarios(mlp, Job("lenet", images), Job("charlm-transformer", text)):
         size = trainer.BATCH_SIZE
         if (job := scenario.job) is not None:

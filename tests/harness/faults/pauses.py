@@ -53,8 +53,7 @@ def _freeze(
     run: PausableRun, target: FreezeTarget, seconds: float, expected: str | None
 ) -> dict[str, Any]:
     """Freeze and resume part of a run; ``expected`` is the digest of the correct weights."""
-    recovery = 0.0
-    failures = []
+    recovery, failures = 0.0, []
     with run:
         try:
             run.freeze(target)

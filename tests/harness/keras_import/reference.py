@@ -53,8 +53,7 @@ def model_files(directory: Path) -> list[Path]:
 
 def record(directory: Path, output: Path) -> None:
     """Save the outputs of every model that Keras loads, by relative path. Trusted files only."""
-    keras = importlib.import_module("keras")
-    outputs = {}
+    keras, outputs = importlib.import_module("keras"), {}
     for path in model_files(directory):
         if b'"Lambda"' in path.read_bytes():  # another Python's bytecode can crash this one
             continue

@@ -70,8 +70,7 @@ class Sandbox:
 
     def processes(self) -> dict[psutil.Process, list[str]]:
         """Return the live processes inside with their command lines; their PIDs are the outer ones."""
-        namespace = os.readlink(f"/proc/{self.init}/ns/pid")
-        found = {}
+        namespace, found = os.readlink(f"/proc/{self.init}/ns/pid"), {}
         for process in psutil.process_iter():
             with contextlib.suppress(OSError, psutil.Error):
                 inside = os.readlink(f"/proc/{process.pid}/ns/pid") == namespace

@@ -9,8 +9,8 @@ import numpy as np
 
 from nodes.frameworks.description import Description
 from nodes.frameworks.group import Collective, Total
-from nodes.frameworks.loop import AdapterOptions, FrameworkBackend, Microbatch, ModelTensors, Run
-from nodes.frameworks.loop.step.sums import SubtreeAccumulator
+from nodes.frameworks.loop import AdapterOptions, Backend, Microbatch, ModelTensors, Run
+from nodes.frameworks.loop.sums import SubtreeSum
 from nodes.frameworks.state import Framework
 from paramserver.base.arrays import Floats
 from paramserver.shard.reducer.messages import FloatType
@@ -20,8 +20,7 @@ class Model:
     """Weights, and the gradient of the last step."""
 
     def __init__(self, size: int) -> None:
-        self.weights = np.zeros(size, np.float32)
-        self.gradient = np.zeros(size, np.float32)
+        self.weights, self.gradient = np.zeros(size, np.float32), np.zeros(size, np.float32)
 
 
 class _Numpy(Framework):
@@ -66,8 +65,8 @@ class NumpyRun(Run):
         self._backend.pending = (gradient * factor).astype(np.float32)
 
 
-class _NumpyBackend(FrameworkBackend):
-    """The `FrameworkBackend` of a `Model`. It is its own `Gradients`."""
+class _NumpyBackend(Backend):
+    """The `Backend` of a `Model`. It is its own `Gradients`."""
 
     expects_overflow = False
     statistics = 0
@@ -95,10 +94,10 @@ class _NumpyBackend(FrameworkBackend):
     def assign(self, name: str, tensor: Any, values: Any) -> None:
         tensor[:] = values
 
-    def start(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
+    def start(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         self.pending = None
 
-    def stop(self, microbatch: Microbatch, sums: SubtreeAccumulator) -> None:
+    def stop(self, microbatch: Microbatch, sums: SubtreeSum) -> None:
         sums.add(0, self.pending)
 
     def widen(self, array: Any) -> Any:

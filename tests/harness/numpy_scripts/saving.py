@@ -13,8 +13,7 @@ import numpy as np
 
 from tests.harness.numpy_scripts.adapter import Model, NumpyRun
 
-EPOCHS = 30
-STEPS_PER_EPOCH = 4
+EPOCHS, STEPS_PER_EPOCH = 30, 4
 
 
 def main() -> None:

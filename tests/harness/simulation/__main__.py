@@ -91,11 +91,8 @@ def simulate(
         _report_mutations(seed, seeds or SEEDS_PER_MUTATION, jobs, as_json)
         return
     count = seeds or (1 if seed is not None else DEFAULT_SEEDS)
-    completed = 0
-    failed = 0
-    events = Counter[str]()
-    selected = range(seed or 0, (seed or 0) + count)
-    jobs = min(jobs, count)
+    completed, failed, events = 0, 0, Counter[str]()
+    selected, jobs = range(seed or 0, (seed or 0) + count), min(jobs, count)
     for result in run_seeds(
         selected,
         jobs,

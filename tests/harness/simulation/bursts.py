@@ -25,8 +25,7 @@ def checked_bursts(fail: Callable[[str], None], events: Counter[str]) -> Iterato
     commit = StepTransaction.commit
 
     def on_commit(transaction: StepTransaction) -> bool:
-        table = transaction._table
-        steps = transaction.step - transaction._first
+        table, steps = transaction._table, transaction.step - transaction._first
         if not commit(transaction):
             events["discarded bursts"] += 1
             return False

@@ -124,8 +124,7 @@ class End:
     def _tick(self) -> None:
         if self.closed:
             return
-        received = self._received or self._is_transferring()
-        self._received = False
+        received, self._received = self._received or self._is_transferring(), False
         step = self._liveness.tick(
             received=received,
             sent=True,
@@ -170,8 +169,7 @@ class End:
         """Close this end now."""
         if self.closed:
             return
-        self.closed = True
-        self.error = error
+        self.closed, self.error = True, error
         if self._timer is not None:
             self._timer.cancel()
         self.abort_requests()
@@ -214,8 +212,7 @@ class Link:
         """True if the link carries tables. Only these are scaled down with the bandwidth."""
         self.client = ClientEnd(self, process, listener.identity)
         self.server = ServerEnd(self, listener, me)
-        self.client.other = self.server
-        self.server.other = self.client
+        self.client.other, self.server.other = self.server, self.client
         fabric.links[self] = None
         self.client.start_liveness_timer()
         self.server.start_liveness_timer()
@@ -305,8 +302,7 @@ class ClientEnd(End):
     def _tick(self) -> None:
         """Extend the requests that wait for a body in transit, as real connections do."""
         super()._tick()
-        now = self._loop.time()
-        other = self.other
+        now, other = self._loop.time(), self.other
         if not (self.closed or other.closed or other.process.frozen):
             for pending in self._pending.values():
                 if max(pending.arrives, other.body_arrives) > now:

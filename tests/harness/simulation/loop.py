@@ -25,10 +25,8 @@ START_TIME = 1000.0
 """The virtual time at which every simulation starts, in seconds."""
 MAX_CALLBACKS = 3_000_000
 """Number of callbacks after which a simulation counts as livelocked."""
-MIN_WORK = 0.0002
-"""The shortest time that a call in an executor takes, in seconds."""
-MAX_WORK = 0.004
-"""The longest time that a call in an executor takes, in seconds."""
+MIN_WORK, MAX_WORK = 0.0002, 0.004
+"""Seconds that a call in an executor takes."""
 
 _process: ContextVar[Process | None] = ContextVar("process", default=None)
 
@@ -57,13 +55,10 @@ class _Handle:
         due: float = 0.0,
     ) -> None:
         self.callback: Callable[..., object] | None = callback
-        self.args = args
-        self.context = context
-        self.due = due
+        self.args, self.context, self.due = args, context, due
 
     def cancel(self) -> None:
-        self.callback = None
-        self.args = ()
+        self.callback, self.args = None, ()
 
     def cancelled(self) -> bool:
         return self.callback is None
@@ -228,8 +223,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         if getattr(executor, "_thread_name_prefix", None) == "storage":
             executor = None  # these threads wait for a disk, and several of them at a time
         if self.wrap_call is not None and getattr(executor, "name", None) != "compute":
-            func = self.wrap_call(partial(func, *args))
-            args = ()
+            func, args = self.wrap_call(partial(func, *args)), ()
         bounds = process.min_work, process.work
         if executor is None:
             bounds = process.min_disk, process.disk
@@ -316,8 +310,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _run_once(self) -> None:
         """Run callbacks until the loop is stopped."""
-        busy = self._busy
-        draw = self.random.random
+        busy, draw = self._busy, self.random.random
         while not self._stopping:
             if self.violations:
                 raise InvariantViolation(self.violations[0])

@@ -19,9 +19,7 @@ def checked_takeovers(fail: Callable[[str], None]) -> Iterator[None]:
     Such a worker would stall another step. The weights would still be right, so no check of the
     result can see this. A worker without any speed may get microbatches, if there is no other worker.
     """
-    reclaim = BspSteps.reclaim
-    admit = BspSteps.admit
-    distribute = WindowAssignment.distribute
+    reclaim, admit, distribute = BspSteps.reclaim, BspSteps.admit, WindowAssignment.distribute
     uncalibrated: dict[int, Worker] = {}  # by identity: each replica has its own record of a worker
 
     def on_reclaim(steps: BspSteps, worker: Worker, workers: Workers) -> None:

@@ -40,8 +40,7 @@ RECIPES: dict[str, dict[str, Any]] = {
 @pytest.fixture
 def bursts(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Record the number of steps in each burst."""
-    lengths = list[int]()
-    commit = StepTransaction.commit
+    lengths, commit = list[int](), StepTransaction.commit
 
     def counted(transaction: StepTransaction) -> bool:
         lengths.append(transaction.step - transaction._first)
@@ -77,14 +76,12 @@ async def test_run_ends_at_the_step_that_is_not_finite(
         gradient = compute.gradient
 
         def spoiled(*arguments: Any) -> StepResult:
-            result = gradient(*arguments)
-            out, info = arguments[-2:]
+            result, (out, info) = gradient(*arguments), arguments[-2:]
             if info.step == 13:
                 out[3] = value
             return StepResult(result.examples, result.sums)
 
-        compute.gradient = spoiled
-        compute.checks_finite = False
+        compute.gradient, compute.checks_finite = spoiled, False
         return compute
 
     recipe = recipe_of(train__optimizer="adam", train__microbatches=2)

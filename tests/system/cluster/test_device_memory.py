@@ -32,9 +32,7 @@ class Workers:
     def __init__(
         self, monkeypatch: pytest.MonkeyPatch, output: Path, shortcuts: Counter[str]
     ) -> None:
-        self._monkeypatch = monkeypatch
-        self._output = output
-        self._shortcuts = shortcuts
+        self._monkeypatch, self._output, self._shortcuts = monkeypatch, output, shortcuts
         self.moved = Counter[str]()
 
     @property
@@ -46,8 +44,7 @@ class Workers:
         self, task: RecipeTask, device: str, *, in_place: bool, peers: int = 1, vectors: int = 99
     ) -> bytes:
         """Return the model file. The peers are on separate hosts, with free memory for ``vectors``."""
-        patch = self._monkeypatch.setattr
-        size = task.model.size
+        patch, size = self._monkeypatch.setattr, task.model.size
 
         def count(engine: Engine, name: str) -> None:
             copy = getattr(engine, name)
@@ -68,8 +65,7 @@ class Workers:
 
         patch(backend, "open_engine", open_posing)
         self.moved.clear()
-        plan = task.plan(new_run_name("test"))
-        together = StartTogether(peers)
+        plan, together = task.plan(new_run_name("test")), StartTogether(peers)
         spec = plan.spec(workers=peers, min_workers=peers, min_shards=peers)
         wrap: Any = {f"peer-{index}": together.wrap for index in range(peers)}
         async with cluster(both=peers, hosts=peers, timeout=30.0, wrap=wrap) as running:

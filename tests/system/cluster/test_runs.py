@@ -152,8 +152,7 @@ async def test_orphaned_run_is_withdrawn_after_recovery_timeout() -> None:
 
 
 async def test_worker_survives_withdrawal_of_the_run_it_is_preparing(tmp_path: Path) -> None:
-    preparing = threading.Event()
-    withdrawn = threading.Event()
+    preparing, withdrawn = threading.Event(), threading.Event()
 
     def wait(compute: Compute) -> Compute:
         preparing.set()

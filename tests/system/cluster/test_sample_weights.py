@@ -30,12 +30,9 @@ async def test_weights_equal_repeated_rows_in_full_batches(
     }
     keys["model.layers"] = [{"units": 4, "activation": "tanh"}, {}]
     if kind == "classification":
-        y = 1 * (y > 6)
-        keys["data.task"] = kind
-        keys["train.class_weights"] = "balanced"
+        y, keys["data.task"], keys["train.class_weights"] = 1 * (y > 6), kind, "balanced"
     elif kind == "multilabel":
-        y = 1 * np.stack([y > 5, b > 0], 1)
-        keys["data.task"] = kind
+        y, keys["data.task"] = 1 * np.stack([y > 5, b > 0], 1), kind
     elif kind == "sparse":
         layer = {"type": "sparse_linear", "optimizer": {"name": "sgd", "learning_rate": 0.2}}
         keys |= {"data.sparse": True, "model.layers": [layer]}

@@ -32,9 +32,7 @@ from tests.harness.simulation.runner import unwind
 from tests.harness.simulation.trace import Trace
 from tests.harness.simulation.training import SimulatedRun
 
-BOTH = (True, True)
-SHARD = (True, False)
-WORKER = (False, True)
+BOTH, SHARD, WORKER = (True, True), (True, False), (False, True)
 REPORTED_WITHIN = 15.0
 TABLE = TableSpec(size=64 * 128, min_slice_bytes=MIN_SLICE_BYTES)
 
@@ -88,8 +86,7 @@ class Lab:
                 link.sever()
 
         def undo() -> None:
-            listener.dead = False
-            self.fabric.listeners[address] = listener
+            listener.dead, self.fabric.listeners[address] = False, listener
 
         return undo
 
@@ -277,13 +274,11 @@ def test_every_peer_knows_the_age_and_the_failure_of_checkpoints(
 
 def test_every_peer_knows_the_rows_and_a_shard_that_fills_up() -> None:
     async def scenario(lab: Lab) -> None:
-        name = lab.cluster.config.cluster.name
-        me = PeerId("client", 1)
+        name, me = lab.cluster.config.cluster.name, PeerId("client", 1)
         network = SimulatedNetwork(
             lab.fabric, Process("client"), Identity(name, *me, "client"), 60.0
         )
-        pool = ConnectionPool(network)
-        host = await lab.cluster.host.running()
+        pool, host = ConnectionPool(network), await lab.cluster.host.running()
         client = Client(name, pool, RemoteMap(pool, [host.address]), me, 30.0)
         table = await client.create_sparse_table("t", dim=19, optimizer="sgd", slices=4)
 

@@ -11,9 +11,7 @@ from tests.harness.faults.exactly_once.marks import PARTS, Marks
 @pytest.mark.parametrize("pushes", [4, 13, 20_000])
 def test_marks_tell_lost_pushes_from_those_that_counted_twice(pushes: int) -> None:
     marks = Marks(pushes)
-    once = 0
-    twice = pushes // 2
-    torn = pushes - 1
+    once, twice, torn = 0, pushes // 2, pushes - 1
     weights = np.zeros(marks.size, np.float32)
     for push in (once, twice, twice):
         weights -= marks.gradient(push)
@@ -21,7 +19,5 @@ def test_marks_tell_lost_pushes_from_those_that_counted_twice(pushes: int) -> No
     weights[:half] -= marks.gradient(torn)[:half]
 
     wanted = np.zeros((PARTS, pushes), int)
-    wanted[:, once] = 1
-    wanted[:, twice] = 2
-    wanted[: PARTS // 2, torn] = 1
+    wanted[:, once], wanted[:, twice], wanted[: PARTS // 2, torn] = 1, 2, 1
     assert (marks.counts(weights) == wanted).all()

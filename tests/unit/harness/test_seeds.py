@@ -16,8 +16,7 @@ def test_hypothesis_draws_the_same_examples_every_time() -> None:
     def draw(drawn: list[int], number: int) -> None:
         drawn.append(number)
 
-    first = list[int]()
-    second = list[int]()
+    first, second = list[int](), list[int]()
     draw(first)
     draw(second)
     assert first == second

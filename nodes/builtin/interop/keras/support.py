@@ -139,8 +139,7 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
             value = value["config"]["name"] if isinstance(value, dict) else value
             supported = value in (None, *_DTYPES) or layer.kind == "InputLayer"
         elif key in allowed:
-            values = allowed[key]
-            supported = values is None or value in values
+            supported = (values := allowed[key]) is None or value in values
         else:
             supported = key.endswith(("_initializer", "_regularizer", "_constraint"))
         if not supported:
@@ -154,7 +153,7 @@ def _problems(layer: KerasLayer) -> Iterator[str]:
 
 
 _WEIGHTED = ("use_bias", "output_dim", "center", "shared_axes", "variance")
-"""The options by which a Keras layer with weights is recognized: each has at least one of them."""
+"""Every layer with weights has one of these options."""
 
 
 def _brief(value: Any) -> str:

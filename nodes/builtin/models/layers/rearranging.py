@@ -36,8 +36,7 @@ class _Gather(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the input gradient, by scattering `grad_output` back through the view."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
+        if (grad_input := grad_inputs[0]) is not None:
             scatter(ctx.engine, grad_output, self._view(ctx), grad_input.out)
 
 
@@ -122,8 +121,7 @@ class Pad(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the input gradient, which is `grad_output` without the padding."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
+        if (grad_input := grad_inputs[0]) is not None:
             gather(ctx.engine, grad_output, self._interior(ctx), grad_input.out)
 
 

@@ -77,8 +77,7 @@ class PositionEmbedding(SameShapeLayer):
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the addition of the position vectors."""
         size = math.prod(self.shape)
-        x = as_matrix(ctx.inputs[0], size)
-        out = as_matrix(ctx.out, size)
+        x, out = as_matrix(ctx.inputs[0], size), as_matrix(ctx.out, size)
         add_row(ctx.engine, x, ctx.weights[0].view(0, (size,)), out)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
@@ -88,8 +87,7 @@ class PositionEmbedding(SameShapeLayer):
             column_sum(
                 ctx.engine, as_matrix(grad_output, size), ctx.grad_weights[0].view(0, (size,))
             )
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
+        if (grad_input := grad_inputs[0]) is not None:
             affine(ctx.engine, grad_output, grad_input.out)
 
 
@@ -147,8 +145,10 @@ class Lstm(_Recurrence):
 
     def forward(self, ctx: LayerContext) -> None:
         """Enqueue the recurrence over all time steps."""
-        weights = LstmWeights(*ctx.weights)
-        arrays = (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch)
+        weights, arrays = (
+            LstmWeights(*ctx.weights),
+            (ctx.inputs[0], ctx.out, ctx.saved, ctx.scratch),
+        )
         lstm(ctx.engine, weights, *arrays, mask=_mask(ctx), activations=self.activations)
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
@@ -281,8 +281,7 @@ class Attention(BaseLayer):
 
     def backward(self, ctx: LayerContext, grad_output: Array, grad_inputs: InputGrads) -> None:
         """Enqueue the gradient with respect to the queries, keys and values."""
-        grad_input = grad_inputs[0]
-        if grad_input is not None:
+        if (grad_input := grad_inputs[0]) is not None:
             arrays = grad_output, ctx.inputs[0], ctx.out, ctx.saved, grad_input.out
             mask = _mask(ctx)
             attention_gradient(ctx.engine, *arrays, heads=self.heads, causal=self.causal, mask=mask)

@@ -19,8 +19,7 @@ def check_solver(recipe: Recipe, model: Model, dataset: Dataset) -> list[str]:
     Raises:
         ConfigurationError: The solver cannot work with this model, or would take no step.
     """
-    train = recipe.train
-    examples = dataset.examples
+    train, examples = recipe.train, dataset.examples
     if model.uses_batch_statistics or model.is_stochastic:
         raise ConfigurationError(
             "train.solver: needs a deterministic loss, which batch_norm and stochastic layers "

@@ -54,9 +54,7 @@ class RecipeSolver:
         peer: PeerContext,
         checkpoint: Checkpoint | None,
     ) -> None:
-        self._train = train
-        self._model = model
-        self._checkpoint = checkpoint
+        self._train, self._model, self._checkpoint = train, model, checkpoint
         self._spec = spec
         self._peer = peer
         self._save: Callable[[], Awaitable[None]] | None = None
@@ -82,8 +80,7 @@ class RecipeSolver:
         Raises:
             ParamserverError: The scheduler or a shard timed out, or rejected a request.
         """
-        spec = self._spec
-        checkpoint = self._checkpoint
+        spec, checkpoint = self._spec, self._checkpoint
         table = TableClient(
             run_router(self._peer, spec, TIMEOUT_FACTOR * spec.recovery_timeout), self._peer.me
         )
@@ -91,8 +88,7 @@ class RecipeSolver:
         step = int(checkpoint.run["step"]) if checkpoint is not None else 0
         async with table.vectors() as vectors:
             l2 = self._train.l2
-            objective = RunObjective(spec, self._peer, vectors, l2, step)
-            over = False
+            objective, over = RunObjective(spec, self._peer, vectors, l2, step), False
             try:
                 await objective.begin(used=state is None or not state.vectors)
             except Stopped as stopped:
@@ -127,8 +123,7 @@ class RecipeSolver:
         Raises:
             Stopped: The run is stopping.
         """
-        spec = self._spec
-        solver = None
+        spec, solver = self._spec, None
         if state is not None:
             self._passes = state.passes
             if state.values is not None:
@@ -166,8 +161,7 @@ class RecipeSolver:
         async for _ in solver.run(limits):
             self._record(solver)
             if self._save is not None:
-                save = self._save
-                self._save = None
+                save, self._save = self._save, None
                 self._state = await self._snapshot_state(vectors)
                 await save()
 

@@ -10,10 +10,8 @@ from typing import Any
 
 from paramserver.base import import_optional
 
-NEW = "lightning.pytorch"
-"""Lightning's current package name."""
-OLD = "pytorch_lightning"
-"""Lightning's original package name. Its classes are unrelated to those under `NEW`."""
+NEW, OLD = "lightning.pytorch", "pytorch_lightning"
+"""Lightning is published under two names, whose classes are unrelated."""
 pl = import_optional(
     OLD if find_spec(OLD) and not find_spec("lightning") else NEW,
     "paramserver.lightning",

@@ -122,8 +122,7 @@ class TrainerSteps:
         if items is not None:
             items = items * 0 + step_items * share  # a tensor stays one, on its device
         trainer.accelerator.backward = partial(self._backward, share)
-        self.logs = []
-        logs = self.logs
+        logs = self.logs = []
         try:
             with self._after_backward:
                 self._original.training_step(model, inputs, items)
@@ -136,8 +135,7 @@ class TrainerSteps:
 
     def _backward(self, share: float, loss: Any, **options: Any) -> None:
         """Stand in for ``accelerator.backward``."""
-        run = self._run
-        accelerator = self._trainer.accelerator
+        run, accelerator = self._run, self._trainer.accelerator
         self._after_backward.close()
         loss = loss / accelerator.gradient_accumulation_steps  # which is not 1 in transformers 5.3
         if accelerator.scaler is not None:
@@ -151,10 +149,7 @@ class TrainerSteps:
 
 
 class _GradientGuard(TorchFunctionMode):
-    """A context in which any access to a parameter's ``.grad`` raises `UserError`.
-
-    Within a ``training_step``, the workers' gradients have not been added up yet.
-    """
+    """Refuses the use of a parameter's ``.grad``, which the run takes during the backward pass."""
 
     def __init__(self, trainer_name: str) -> None:
         super().__init__()

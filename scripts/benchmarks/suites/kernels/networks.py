@@ -45,8 +45,7 @@ LSTM: tuple[dict[str, object], ...] = (
     {"time_distributed": True},
 )
 SEQUENCES = {"transformer": TRANSFORMER, "lstm": LSTM}
-STEPS = 64
-CHARACTERS = 65
+STEPS, CHARACTERS = 64, 65
 MINIBATCHES = 8
 LEARNING_RATE = 0.01
 CHECKED_STEP = 3

@@ -63,16 +63,13 @@ class Ours(LoopWorkload):
 
     async def prepare(self, network: str, batch: int) -> Prepared:
         """Build the network and the minibatches, and warm up."""
-        model = build_model(network)
-        runner = self._runner
-        pretraining = None
+        model, runner, pretraining = build_model(network), self._runner, None
         data = minibatches(model, batch)
         if network == NETWORK:
             pretraining = build_pretraining(model)
             model = pretraining.model
         learner = Learner(self._engine, model, batch, pretraining=pretraining)
-        weights = aligned(model.size)
-        gradient = aligned(model.size)
+        weights, gradient = aligned(model.size), aligned(model.size)
         weights[:] = model.initial_weights(1)
 
         def step(number: int) -> float:

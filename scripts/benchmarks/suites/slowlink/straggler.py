@@ -30,13 +30,8 @@ from scripts.benchmarks.suites.slowlink.settings import (
 from scripts.benchmarks.suites.steady_run import Period
 
 CASE = Case("straggler", "steps/s", 1.0, target=STRAGGLER_TARGET)
-WARMUP_ROUNDS = 1
-"""The rounds before the measurement.
-
-A round is the time that a fast worker computes between two synchronizations of a weight.
-"""
-TIMED_ROUNDS = 4
-"""The rounds over which the speed is measured."""
+WARMUP_ROUNDS, TIMED_ROUNDS = 1, 4
+"""In units of the time that a fast worker computes between two synchronizations of a weight."""
 
 
 @dataclass(frozen=True)
@@ -47,8 +42,7 @@ class EmulatedDiloco(EmulatedTask):
 
     def spec(self, name: str, workers: int, microbatches: int | None) -> TableRunSpec:
         """Describe the run."""
-        plain = super().spec(name, workers, microbatches)
-        config = DilocoConfig()
+        plain, config = super().spec(name, workers, microbatches), DilocoConfig()
         table = TableSpec(
             size=self.weights,
             optimizer=config.build_optimizer(),

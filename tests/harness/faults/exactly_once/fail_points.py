@@ -44,8 +44,7 @@ def signal_of(name: str) -> int:
 
 def install(name: str) -> None:
     """Install a fail point and the signal handler that arms it."""
-    point = POINTS[name]
-    armed = False
+    point, armed = POINTS[name], False
 
     def arm(*_: object) -> None:
         nonlocal armed

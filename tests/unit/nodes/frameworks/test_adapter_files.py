@@ -48,8 +48,7 @@ def test_a_worker_that_was_frozen_publishes_nothing(tmp_path: Path) -> None:
 
 
 def test_without_a_main_worker_the_oldest_one_does_the_work() -> None:
-    group = SavingGroup()
-    work = mock.Mock()
+    group, work = SavingGroup(), mock.Mock()
     group.is_main = False
     with new_script(group):
         in_main_worker(script_of(NUMPY), "saving", work)
@@ -64,8 +63,7 @@ def test_a_file_reaches_the_hosts_that_lack_it_or_have_another(
     for path, content in zip(paths[1:], (b"0123456789", b"older"), strict=False):
         write(path)
         path.write_bytes(content)
-    barrier = threading.Barrier(len(paths), timeout=30)
-    notes = {}
+    barrier, notes = threading.Barrier(len(paths), timeout=30), {}
 
     def work(index: int) -> None:
         def exchange(label: str, value: object) -> dict[int, object]:

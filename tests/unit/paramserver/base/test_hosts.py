@@ -12,8 +12,7 @@ import pytest
 
 from paramserver.base.hosts import connect_to, resolve_host
 
-HERE = "127.0.0.1"
-FULL = "127.0.0.2"
+HERE, FULL = "127.0.0.1", "127.0.0.2"
 NAMES = {"two": [FULL, HERE], "one": [HERE]}
 
 

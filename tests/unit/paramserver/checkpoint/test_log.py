@@ -106,8 +106,7 @@ def check_fencing(storage: Directory) -> None:
     """Check a storage's conditional writes through the log; also used for buckets."""
     log = table_log(storage, "t")
     save(log, 0, 1)
-    winner = prepare(log, 0, 2)
-    loser = prepare(log, 0, 3)
+    winner, loser = prepare(log, 0, 2), prepare(log, 0, 3)
     log.commit(*winner)
     with pytest.raises(NotReady, match="another process has committed"):
         log.commit(*loser)
@@ -143,13 +142,13 @@ def test_stalled_writer_is_refused_after_its_seal_was_collected(log: CheckpointL
 @pytest.mark.parametrize("later", [(), (3,), (3, 4, 5)])
 def test_writer_frozen_at_any_point_cannot_harm_its_successor(later: tuple[int, ...]) -> None:
     def freeze_at(call: int) -> bool:
-        successor = CheckpointLog(shared := MemoryDirectory())
-        memory = MemoryDirectory(shared.files)
+        successor, memory = (
+            CheckpointLog(shared := MemoryDirectory()),
+            MemoryDirectory(shared.files),
+        )
         save(old := CheckpointLog(memory), 0, 0)
         save(old, 0, 1)
-        calls = itertools.count()
-        loaded = list[int]()
-        is_acknowledged = False
+        calls, loaded, is_acknowledged = itertools.count(), list[int](), False
 
         def take_over() -> None:
             if next(calls) == call:
@@ -186,8 +185,7 @@ class Crash(BaseException):
 
 def test_crash_at_any_step_leaves_only_intact_checkpoints() -> None:
     def crash_at(call: int) -> bool:
-        log = CheckpointLog(memory := MemoryDirectory())
-        calls = itertools.count()
+        log, calls = CheckpointLog(memory := MemoryDirectory()), itertools.count()
         save(log, 0, 1)
         save(log, 0, 2)
 
@@ -195,8 +193,7 @@ def test_crash_at_any_step_leaves_only_intact_checkpoints() -> None:
             if next(calls) == call:
                 raise Crash
 
-        memory.before = crash
-        is_acknowledged = False
+        memory.before, is_acknowledged = crash, False
         with contextlib.suppress(Crash):
             log.commit(*prepare(log, 2, 3))
             is_acknowledged = True

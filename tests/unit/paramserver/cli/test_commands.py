@@ -11,14 +11,14 @@ from typing import Any
 import pytest
 
 from nodes.cli.main import PARAMSERVER
-from paramserver.cli.commands import Command, CommandGroup
+from paramserver.cli.commands import Command, Group
 from tests.harness.command import run_in_process
 
 
-def walk(group: CommandGroup, prefix: str = "") -> Iterator[tuple[str, Command]]:
+def walk(group: Group, prefix: str = "") -> Iterator[tuple[str, Command]]:
     """Yield every command with its words, such as "config check"."""
     for name, one in group.commands.items():
-        if isinstance(one, CommandGroup):
+        if isinstance(one, Group):
             yield from walk(one, f"{prefix}{name} ")
         else:
             yield prefix + name, one

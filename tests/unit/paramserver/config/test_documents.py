@@ -8,8 +8,7 @@ from paramserver.errors import ConfigurationError
 
 
 def test_files_are_toml_or_json(tmp_path: Path) -> None:
-    toml = tmp_path / "a.toml"
-    other = tmp_path / "a.json"
+    toml, other = tmp_path / "a.toml", tmp_path / "a.json"
     toml.write_text("[cluster]\nport = 3\n")
     other.write_text(json.dumps({"cluster": {"port": 3}}))
     assert read_document(toml) == read_document(other) == {"cluster": {"port": 3}}

@@ -84,8 +84,7 @@ def test_eviction_is_permanent_and_per_incarnation() -> None:
 
 def test_idle_workers_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
-    dedup = DedupLog()
-    tickets = {}
+    dedup, tickets = DedupLog(), {}
     dedup.record(WORKER, 0, 0, BOTH, 0)
     for incarnation in reversed(range(1000)):
         tickets[incarnation] = dedup.ticket
@@ -110,11 +109,9 @@ def test_first_push_can_be_retried_after_other_workers_have_arrived(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(ledgers, "MAX_WORKERS", 10)
-    dedup = DedupLog()
-    pushes = []
+    dedup, pushes = DedupLog(), []
     for incarnation in range(30):
-        worker = PeerId("w", incarnation)
-        ticket = 0
+        worker, ticket = PeerId("w", incarnation), 0
         try:
             dedup.raise_if_forgotten(worker, ticket)
         except StaleSequence as error:
@@ -131,8 +128,7 @@ def test_merged_log_does_not_displace_more_recent_workers(monkeypatch: pytest.Mo
     dedup = DedupLog()
     for incarnation in range(10):
         apply(dedup, PeerId("w", incarnation), 0)
-    entries = dedup.entries(0)
-    ticket = dedup.ticket
+    entries, ticket = dedup.entries(0), dedup.ticket
     apply(dedup, WORKER, 0)
     for entry in entries:
         dedup.apply_entry(entry, 2)
@@ -207,8 +203,7 @@ class Pushes(RuleBasedStateMachine):
         ledgers.MAX_WORKERS = self.capacity
 
     def deliver(self, push: Push, ticket: int) -> None:
-        sequence = push.sequence
-        below = push.acknowledged_below
+        sequence, below = push.sequence, push.acknowledged_below
         if not self.dedup.check(push.worker, sequence, below).applied:
             self.dedup.raise_if_forgotten(push.worker, ticket)
             self.dedup.record(push.worker, sequence, below, 1, ticket)
@@ -239,8 +234,7 @@ class Pushes(RuleBasedStateMachine):
 
     @rule(incarnation=st.integers(0, 4), fate=FATES)
     def push(self, incarnation: int, fate: str) -> None:
-        worker = PeerId("w", incarnation)
-        sequence = len(self.pushes)
+        worker, sequence = PeerId("w", incarnation), len(self.pushes)
         below = min([sequence, *(one.sequence for one in self.open if one.worker == worker)])
         push = Push(worker, sequence, below, self.tickets.get(worker, 0))
         self.pushes.append(push)

@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 from typing_extensions import override
 
 from nodes.builtin.data.pipeline.config import MAX_BINS, StepConfig
-from nodes.builtin.data.pipeline.operations.interface import ColumnOperation
+from nodes.builtin.data.pipeline.operations.interface import Operation
 from nodes.builtin.data.pipeline.values import Kind, Ragged, Value, ValueCounts
 from nodes.errors import DataError
 from paramserver.base import Doubles
@@ -48,13 +48,12 @@ def present(values: Doubles, column: str) -> Doubles:
 
 def is_constant(values: Doubles) -> bool:
     """Return True if values, none of them missing, are equal up to rounding."""
-    low = float(values.min())
-    high = float(values.max())
+    low, high = float(values.min()), float(values.max())
     return high - low <= max(CONSTANT_TOLERANCE * max(-low, high), 1e-150)
 
 
 def _median(values: Doubles) -> float:
-    """Return the median, without the overhead that makes `numpy.median` slow on many short columns."""
+    """Return `numpy.median` without its overhead, which thousands of short columns add up."""
     middle = [(len(values) - 1) // 2, len(values) // 2]
     low, high = np.partition(values, middle)[middle].tolist()
     return float(low + high) / 2
@@ -64,7 +63,7 @@ def _format(number: float) -> str:
     return repr(number).removesuffix(".0")
 
 
-class _NumberOperation(ColumnOperation):
+class _NumberOperation(Operation):
     accepts = ("number", "feature")
 
 
@@ -116,8 +115,7 @@ class Log(_NumberOperation):
     @override
     def apply(self, value: Doubles, report: ValueCounts) -> list[Value]:
         shifted = value + self.offset
-        bad = shifted <= 0
-        if bad.any():
+        if (bad := shifted <= 0).any():
             problem = (
                 f"is {value[bad.argmax()]:g}, but its log step needs values above "
                 f"{0.0 - self.offset:g}: set the step's offset, or clip first"
@@ -142,8 +140,7 @@ class Clip(_NumberOperation):
     @override
     def fit(cls, step: StepConfig, value: Doubles, column: str, output: str) -> Self:
         value = present(value, column)
-        low = step.min
-        high = step.max
+        low, high = step.min, step.max
         if step.quantiles is not None:
             low, high = np.quantile(value, step.quantiles).tolist()
         seen = (float(value.min()), float(value.max()))
@@ -177,11 +174,9 @@ class Scale(_NumberOperation):
             return cls.model_validate(keys)
         value = present(value, column)
         if step.type == "standardize":
-            center = value.mean()
-            spread = value.std()
+            center, spread = value.mean(), value.std()
         elif step.type == "min_max":
-            center = value.min()
-            spread = np.ptp(value)
+            center, spread = value.min(), np.ptp(value)
         else:
             low, center, high = np.quantile(value, [0.25, 0.5, 0.75])
             spread = value.std() if is_constant(np.array([low, high])) else high - low

@@ -54,8 +54,7 @@ def test_driver_serves_and_repairs_only_its_own_blocks() -> None:
 
 def test_shared_cache_provides_only_intact_blocks(tmp_path: Path) -> None:
     store = load_dataset(DataConfig(source="iris")).store
-    shared = SharedCache(str(tmp_path), store.digest)
-    train, test = store.manifest.blocks
+    shared, (train, test) = SharedCache(str(tmp_path), store.digest), store.manifest.blocks
     received: list[int] = []
     assert shared.fetch(train.hash, received.append) is None
     shared.publish(store)

@@ -51,8 +51,7 @@ class Function:
     def __init__(
         self, vectors: MemoryVectors, function: Callable[[Array], tuple[float, Array]]
     ) -> None:
-        self.vectors = vectors
-        self.function = function
+        self.vectors, self.function = vectors, function
         self.passes = 0
 
     async def evaluate(self, point: str, gradient: str) -> float:

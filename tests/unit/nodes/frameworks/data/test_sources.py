@@ -34,12 +34,10 @@ def take(source, count):
 
 def assert_resumes(source, fresh, after):
     take(source, after)
-    state = encode(source.state(), NUMPY)
-    shared = GENERATORS.get()
+    state, shared = encode(source.state(), NUMPY), GENERATORS.get()
     expected = take(source, 20)
     GENERATORS.seed(99)
-    before = GENERATORS.new_seeds()
-    restored = opened(fresh)
+    before, restored = GENERATORS.new_seeds(), opened(fresh)
     list(restored.seek(decode(state, NUMPY)))
     assert GENERATORS.new_seeds() == before
     GENERATORS.set(shared)
@@ -63,15 +61,12 @@ class Stream:
     """A stream that continues where it stopped, also in the next pass."""
 
     def __init__(self, buffer=0):
-        self.position = 0
-        self.reads = 0
-        self._buffer = buffer
+        self.position, self.reads, self._buffer = 0, 0, buffer
 
     def __iter__(self):
         buffer = []
         while True:
-            self.position = self.position + 1
-            self.reads = self.reads + 1
+            self.position, self.reads = self.position + 1, self.reads + 1
             buffer.append(np.array([self.position, random.random()]))
             if len(buffer) > self._buffer:
                 yield buffer.pop(0)
@@ -84,8 +79,7 @@ class Stream:
 
 
 def test_the_batches_do_not_depend_on_what_the_script_draws_between_them():
-    quiet = opened(Shuffled())
-    busy = opened(Shuffled())
+    quiet, busy = opened(Shuffled()), opened(Shuffled())
     assert [quiet.next().load(Part(0, 2, 0)) for _ in range(30)] == take(busy, 30)
     assert take(opened(Shuffled()), 30) != take(opened(Shuffled()), 30)
 
@@ -102,8 +96,7 @@ def test_the_datas_own_generator_is_carried_over_from_skipped_passes():
 
 
 def test_a_state_dict_saves_reading_the_stream_again():
-    data = Stream()
-    fresh = Stream()
+    data, fresh = Stream(), Stream()
     take(opened(data), 9)
     assert_resumes(opened(data), fresh, 100)
     assert fresh.reads < 60

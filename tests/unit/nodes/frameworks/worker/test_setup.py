@@ -58,8 +58,7 @@ def torch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setitem(sys.modules, "torch", None)  # so that the test restores this entry
     del sys.modules["torch"]
     module = importlib.import_module("torch")
-    module.group = group
-    (module.step,) = hooks
+    module.group, (module.step,) = group, hooks
     return module
 
 

@@ -17,8 +17,7 @@ TIMEOUT = 4.0
 
 async def ask(asleep: float) -> int:
     """Return the attempt count of an operation that fails once, after a suspend of ``asleep`` s."""
-    loop = virtual_loop()
-    attempts = 0
+    loop, attempts = virtual_loop(), 0
     session = StoreSession(TIMEOUT, loop.time)
 
     async def work() -> int:
@@ -36,8 +35,7 @@ async def ask(asleep: float) -> int:
 async def time_until_failure() -> float:
     """Return how long an operation that always fails is retried."""
     loop = virtual_loop()
-    session = StoreSession(TIMEOUT, loop.time)
-    began = loop.time()
+    session, began = StoreSession(TIMEOUT, loop.time), loop.time()
 
     async def work() -> None:
         raise Unavailable("it is gone")

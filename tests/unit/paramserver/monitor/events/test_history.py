@@ -36,8 +36,7 @@ def test_retrained_epochs_replace_the_earlier_ones() -> None:
 
 
 def test_resumed_run_loads_earlier_epochs(tmp_path: Path) -> None:
-    path = tmp_path / EVENTS_FILE
-    history = History()
+    path, history = tmp_path / EVENTS_FILE, History()
     history.load(path, 3)
     assert history.columns()["epoch"] == []
     with EventLog(path) as log:
@@ -54,10 +53,8 @@ def test_resumed_run_loads_earlier_epochs(tmp_path: Path) -> None:
 
 
 def test_pretraining_epochs_name_their_layer(tmp_path: Path) -> None:
-    layer = "layer 1 of 1 (rbm 4-3)"
-    metrics = {"loss": 1.0, "pseudo_likelihood": -2.5}
-    live = History()
-    loaded = History()
+    layer, metrics = "layer 1 of 1 (rbm 4-3)", {"loss": 1.0, "pseudo_likelihood": -2.5}
+    live, loaded = History(), History()
     with EventLog(tmp_path / EVENTS_FILE) as log:
         EventStream(log, live)(
             state(epoch_end(1, pretraining=layer, metrics=metrics), epoch_end(2))

@@ -15,8 +15,7 @@ from paramserver.config.spec.table import Combine, TableSpec
 from tests.harness.paced_run import PacedRun
 from tests.harness.runs import spec
 
-EXAMPLES = 960
-PASSES = 8
+EXAMPLES, PASSES = 960, 8
 
 
 def play(

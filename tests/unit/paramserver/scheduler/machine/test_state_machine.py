@@ -52,10 +52,7 @@ from paramserver.scheduler.replicated.replicated_run import LogEntry
 from paramserver.scheduler.state.serialization import dumps, loads
 from tests.harness.runs import metrics_of, spec
 
-EXAMPLES = 100
-VALIDATION = 1500
-EPOCHS = 2
-STALENESS = 1
+EXAMPLES, VALIDATION, EPOCHS, STALENESS = 100, 1500, 2, 1
 names = st.sampled_from(["a", "b", "c", "d"])
 
 
@@ -124,8 +121,7 @@ class Cluster(RuleBasedStateMachine):
                     continue  # it is dead, which the run may not know yet
                 if isinstance(one, Assign):
                     assert member.waiting, f"{one} is for a worker that does not wait"
-                    member.waiting = False
-                    member.work = one.work
+                    member.waiting, member.work = False, one.work
                     if isinstance(one.work, TrainRange):
                         member.step = one.work.step
                     elif isinstance(one.work, Evaluate) and one.work.step is not None:
@@ -133,8 +129,7 @@ class Cluster(RuleBasedStateMachine):
                 elif isinstance(one, PermitPull):
                     assert member.pulls is not None, f"{one} is for a worker that does not wait"
                     self.check_bound(member.pulls)
-                    member.may_pull = member.pulls
-                    member.pulls = None
+                    member.may_pull, member.pulls = member.pulls, None
                 else:
                     del self.members[one.worker.name]
         return instructions
@@ -151,8 +146,7 @@ class Cluster(RuleBasedStateMachine):
         self, member: SimulatedWorker, *, wants_work: bool = True, **done: object
     ) -> list[Instruction]:
         member.reports += 1
-        member.waiting = wants_work
-        member.work = None if wants_work else member.work
+        member.waiting, member.work = wants_work, None if wants_work else member.work
         values = {"run": "run", "device": "", "data": "", "number": member.reports, **done}
         worker = {"worker": member.who.name, "incarnation": member.who.incarnation}
         return self.handle(Report(wants_work=wants_work, **worker, **values))  # type: ignore[arg-type]
@@ -193,9 +187,7 @@ class Cluster(RuleBasedStateMachine):
 
     def do_step(self, member: SimulatedWorker, plan: StepPlan, *, complete: bool) -> None:
         """Push microbatches of the shards' step, and report them at once, so that none are lost."""
-        step = self.committed
-        done = []
-        remaining = None
+        step, done, remaining = self.committed, [], None
         for window, _ in plan.windows:
             if not window.step <= step < window.end:
                 continue
@@ -252,8 +244,7 @@ class Cluster(RuleBasedStateMachine):
         """A worker's long poll times out."""
         if (member := self.members.get(name)) is not None and (member.waiting or member.pulls):
             self.handle(RequestExpired(*member.who, pulls=not member.waiting))
-            member.waiting = False
-            member.pulls = None
+            member.waiting, member.pulls = False, None
 
     @rule(seconds=st.sampled_from([0.1, 3.0]), times=st.integers(1, 4))
     def wait(self, seconds: float, times: int) -> None:
@@ -298,8 +289,7 @@ class Cluster(RuleBasedStateMachine):
     def open_steps_are_contiguous_and_each_microbatch_has_one_worker(self) -> None:
         if not hasattr(self, "run"):
             return
-        steps = self.run.step
-        active = self.run.workers.active
+        steps, active = self.run.step, self.run.workers.active
         for before, after in pairwise(item.window for item in steps.assignments):
             assert before.end == after.step
         for item in steps.assignments:
@@ -360,8 +350,7 @@ class Cluster(RuleBasedStateMachine):
         for command, instructions in self.history:
             number, at, event = LogEntry.decode(command.encode())
             if number % 7 == 0:
-                before = again
-                again = loads(TableRun, dumps(again), self.spec)
+                before, again = again, loads(TableRun, dumps(again), self.spec)
                 assert again == before
             assert number == again.commands + 1
             assert comparable(TABLE_MACHINE.handle(again, event, at)) == comparable(instructions)

@@ -29,8 +29,7 @@ REFS = [SliceRef(0, 1)]
 
 @pytest.mark.usefixtures("pooled")
 async def test_pull_keeps_its_weights_until_the_thread_is_done() -> None:
-    table = SliceStore().assign("t", SPEC, 0, REFS)
-    released = threading.Event()
+    table, released = SliceStore().assign("t", SPEC, 0, REFS), threading.Event()
     slice_ = table.slices[0]
     ones = np.ones(slice_.size, np.float32)
     slice_.restore([table.buffers.copy(ones)], 0, 0)
@@ -49,20 +48,16 @@ async def test_pull_keeps_its_weights_until_the_thread_is_done() -> None:
 async def test_a_burst_of_pushes_is_not_held_decoded(
     monkeypatch: pytest.MonkeyPatch, consistency: Consistency
 ) -> None:
-    size = MAX_INLINE_NORM_SIZE + 1
-    workers = 16
+    size, workers = MAX_INLINE_NORM_SIZE + 1, 16
     microbatches = workers if consistency == "bsp" else 1
     settings = {"size": size, "optimizer": ADD, "consistency": consistency}
-    spec = SPEC.model_copy(update={**settings, "microbatches": microbatches})
-    store = SliceStore()
+    spec, store = SPEC.model_copy(update={**settings, "microbatches": microbatches}), SliceStore()
     refs = [SliceRef(index, 1) for index in range(spec.slices)]
     table = store.assign("t", spec, 0, refs)
     for slice_ in table.slices.values():
         slice_.restore([np.zeros(slice_.size, np.float32)], 0, 0)
     body = ErrorFeedback(SliceCodec(spec)).encode(np.ones(size, np.float32)).payloads.data
-    decode = SliceCodec.decode
-    alive = list[weakref.ref[Any]]()
-    counts = list[int]()
+    decode, alive, counts = SliceCodec.decode, list[weakref.ref[Any]](), list[int]()
 
     def watched(*arguments: Any) -> Floats:
         values = decode(*arguments)
@@ -78,11 +73,9 @@ async def test_a_burst_of_pushes_is_not_held_decoded(
     if consistency == "asp":
         table.replication = Mock(transferred=0, commit_condition=lambda _: is_committed)
     async with running_applier() as applier:
-        handlers = Shard(A, applier, store, wait=60.0).handlers
-        replies = []
+        handlers, replies = Shard(A, applier, store, wait=60.0).handlers, []
         for at in range(workers):
-            pushed = [PushedSlice(*ref, 0) for ref in refs]
-            sums = [Subtree(at, at + 1, 1)]
+            pushed, sums = [PushedSlice(*ref, 0) for ref in refs], [Subtree(at, at + 1, 1)]
             message = (
                 Push("t", f"w{at}", 1, 0, 0, 1.0, pushed, encoded=True)
                 if consistency == "asp"

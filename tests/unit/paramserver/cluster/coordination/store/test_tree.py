@@ -22,8 +22,7 @@ from paramserver.errors import (
     ValueTooLarge,
 )
 
-A = 11
-B = 22
+A, B = 11, 22
 T = 6.0
 
 
